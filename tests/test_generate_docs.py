@@ -10,6 +10,7 @@ import griffe
 import pytest
 
 import cluster
+from cluster.config.loader import config_fields
 
 ROOT = Path(__file__).resolve().parents[1]
 EXAMPLE = "ops/examples/http_client.py"
@@ -51,12 +52,29 @@ def test_a_placeholder_is_filled_and_a_second_run_changes_nothing(generator, pla
         ("api: HttpClient without *", "class HttpClient(", "def "),
         ("api: HttpClient without sleep", "def is_sleeping(", "def sleep("),
         ("settings: dpo without reward trainer", "| `generation.url`", "| `trainer"),
+        ("settings: raft without evaluation raft.sft", "| `evaluation_prompts`", "| `raft.sft"),
     ],
 )
 def test_a_block_omits_only_what_its_directive_names(generator, directive, kept, omitted):
     block = generator["render_block"](directive)
     assert kept in block
     assert omitted not in block
+
+
+def test_a_long_description_of_a_setting_gets_a_heading(generator):
+    block = generator["render_block"]("settings: engine")
+    [field] = [each for each in config_fields(cluster.EngineConfig) if each.key == "bos"]
+    assert "| `bos` | `tokenizer` | See [below](#bos). |" in block
+    assert f"### `bos`\n\n{field.help}" in block
+
+
+def test_an_option_is_shared_only_by_the_commands_in_which_it_means_the_same(generator):
+    block = generator["render_block"]("commands")
+    sections = dict(re.findall(r"(?ms)^## (.*?)\n(.*?)(?=^## |\Z)", block))
+    assert block.count("| `--columns` |") == 1
+    assert "| `--by` | Rank responses" in sections["Shared options"]
+    assert re.search(r"#shared-options.*`--by`", sections["`select`"])
+    assert "| `--by` | Column by which" in sections["`evaluate`"]
 
 
 def test_check_names_a_stale_page_and_the_command_and_writes_nothing(generator, tmp_path):
