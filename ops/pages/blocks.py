@@ -11,7 +11,7 @@ To add a block to a page, write one of these comments on a line of its own and r
     <!-- commands -->                          the arguments and options of every command
     <!-- errors -->                            the error classes, with their codes and statuses
     <!-- routes -->, <!-- dialects -->         the HTTP routes: the service's own, and compatible
-    <!-- public -->                            the imports in ops/public_api.toml
+    <!-- public -->                            the hooks in ops/public_api.toml
 
 The comment becomes a pair of `begin` and `end` comments, and each run replaces the text between
 them. MkDocs snippet lines (`--8<-- "PATH"`) are converted too, because GitHub does not expand them.

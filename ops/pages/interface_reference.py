@@ -96,11 +96,11 @@ def _escape(text: str) -> str:
 
 
 def render_public_names() -> str:
-    """Render the table of the public names by module, without the old paths of modules."""
+    """Render the table of the hooks' public names by module, without old paths."""
     modules = tomllib.loads((ROOT / "ops/public_api.toml").read_text("utf-8"))
     rows = []
     for module, names in modules.items():
-        if module not in MOVED:
+        if module.startswith("cluster.integrations.") and module not in MOVED:
             listed = ", ".join(f"`{name}`" for name in names)
             rows.append(f"| `{module}` | {listed} |")
     return "\n".join(["| module | names |", "|---|---|", *rows])
