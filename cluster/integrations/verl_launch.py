@@ -6,10 +6,12 @@ The interface follows verl 0.9: `main` and `run_ppo` in verl/trainer/main_ppo.py
 
 from __future__ import annotations
 
+import inspect
 import logging
 import math
 import time
 from collections.abc import Callable
+from functools import wraps
 from typing import Any, Literal
 
 from cluster.errors import InvalidInput, RewardError
@@ -95,5 +97,16 @@ def run_trainer(config: Any, prepare: Callable[[], None], **options: Any) -> Non
 def run_command(train: Callable[[Any], None]) -> None:
     """Call `train` with the config that the arguments of `verl.trainer.main_ppo` give."""
     import hydra
+    from verl.trainer import main_ppo
 
-    hydra.main("pkg://verl.trainer.config", "ppo_trainer", version_base=None)(train)()
+    # Hydra takes the job's name and the base of a relative --config-path from the innermost wrapped
+    # function. It reads that function's file only if it was run as a script.
+    original = inspect.unwrap(main_ppo.main)
+    original.__module__ = "__main__"
+
+    @hydra.main("config", "ppo_trainer", version_base=None)  # type: ignore[untyped-decorator]
+    @wraps(original)
+    def main(config: Any) -> None:
+        train(config)
+
+    main()
