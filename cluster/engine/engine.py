@@ -16,6 +16,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
+from pathlib import Path
 from traceback import clear_frames
 
 import torch
@@ -104,6 +105,7 @@ class Engine:
             of kernels, and shares this engine's weights. `Encoding.adapter` selects one.
         lacked_memory: Whether the GPU ran out of memory during loading. The execution plan may
             then be slower than the one that a load with more free memory selects.
+        sleep_registry: A file through which `sleep` shares its host copy with other processes.
     """
 
     def __init__(
@@ -120,6 +122,7 @@ class Engine:
         self._head_reader = (
             HeadReader(custom_head.head, encoder.tokenize_text) if custom_head else None
         )
+        self.sleep_registry: Path | None = None
         self._host_memory: HostMemory | None = None
         self._engines_with_graphs: list[Engine] = []
         self._longest_scored = 0
@@ -463,7 +466,7 @@ class Engine:
         layers = find_fp8_layers(self.model.module)
         version = append_quantization(self.config, version)
         self.prefix_cache.clear()
-        self._host_memory = None
+        self.release_host_copy()
         models = [each.model for each in (self, *self.adapters.values())]
         for rows in filter(None, map(get_token_rows, models)):
             if rows.is_tied:
@@ -529,12 +532,19 @@ class Engine:
         if self.model.device.type != "cpu":
             if self._host_memory is None:
                 tensors = (list_tensors(each.model.module) for each in engines)
-                self._host_memory = HostMemory(chain.from_iterable(tensors))
+                self._host_memory = HostMemory(chain.from_iterable(tensors), self.sleep_registry)
             if keep:
                 self._host_memory.offload()
             else:
                 self._host_memory.free_device_memory()
+                self._host_memory.release()
         release_cuda_cache()
+
+    def release_host_copy(self) -> None:
+        """Free the host memory that an engine keeps after `wake`, until its next `sleep`."""
+        if self._host_memory is not None:
+            self._host_memory.release()
+        self._host_memory = None
 
     def wake(self) -> None:
         """Restore the weights and CUDA graphs after `sleep`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -11,11 +12,14 @@ from torch import Tensor, UntypedStorage, nn
 
 from cluster.engine.free_host_memory import read_free_host_bytes
 from cluster.engine.progress import format_bytes
+from cluster.engine.shared_copy import share
 from cluster.engine.torch_private import require_private
 
 SPARE_HOST_SHARE = 0.06
 """The share of the host's memory to leave free. Ray starts to kill workers when 5% are left."""
 MIN_SPLIT_BYTES = 2**20
+MIN_SHARED_BYTES = 2**16
+"""Smaller tensors are not shared, because some depend on what a replica has scored."""
 
 
 class HostMemory:
@@ -23,10 +27,14 @@ class HostMemory:
 
     Each storage is resized and refilled in place, so parameters, tied weights, views and adapters
     that share them keep their identity. The host copy is retained, so the next offload copies
-    nothing. After the weights change, create a new `HostMemory`.
+    nothing. After the weights change, call `release` and create a new `HostMemory`.
+
+    The copy is pinned and private, unless there is a `registry`. All processes that name the same
+    file and have the same tensors then share one copy.
     """
 
-    def __init__(self, tensors: Iterable[Tensor]) -> None:
+    def __init__(self, tensors: Iterable[Tensor], registry: Path | None = None) -> None:
+        self._registry = registry
         storages = (tensor.untyped_storage() for tensor in tensors)
         self._storages = list(
             {storage.data_ptr(): storage for storage in storages if storage.nbytes()}.values()
@@ -41,13 +49,33 @@ class HostMemory:
             MemoryError: The host has no room. The tensors then stay on their device.
         """
         if not self._copies:
-            copies = _allocate_copies([storage.nbytes() for storage in self._storages])
-            for pieces, storage in zip(copies, self._storages, strict=True):
-                for on_host, on_device in _pair_pieces(pieces, storage):
-                    on_host.copy_(on_device, non_blocking=True)
-            self._synchronize()
-            self._copies = copies
+            self._copies = self._copy_to_host()
         self.free_device_memory()
+
+    def _copy_to_host(self) -> list[list[Tensor]]:
+        copies = self._share_large_storages()
+        private = {i: storage for i, storage in enumerate(self._storages) if i not in copies}
+        allocated = _allocate_copies([storage.nbytes() for storage in private.values()])
+        copies.update(zip(private, allocated, strict=True))
+        for i, storage in private.items():
+            for on_host, on_device in _pair_pieces(copies[i], storage):
+                on_host.copy_(on_device, non_blocking=True)
+        self._synchronize()
+        return [copies[i] for i in range(len(self._storages))]
+
+    def _share_large_storages(self) -> dict[int, list[Tensor]]:
+        large = [i for i, each in enumerate(self._storages) if each.nbytes() >= MIN_SHARED_BYTES]
+        if self._registry is None or not large:
+            return {}
+        weights = [_view_bytes(self._storages[i]) for i in large]
+        pieces = share(weights, self._registry, _require_room)
+        return {i: [piece] for i, piece in zip(large, pieces, strict=True)}
+
+    def release(self) -> None:
+        """Return the host copy's memory to the system. torch would keep pinned memory cached."""
+        if self._copies:
+            self._copies = []
+            _release_pinned_cache()
 
     def free_device_memory(self) -> None:
         """Free the device memory, whether or not the host has a copy."""
@@ -118,14 +146,23 @@ def _allocate_copies(sizes: Sequence[int]) -> list[list[Tensor]]:
             if missing > read_usable_host_bytes():
                 copies.clear()
                 _release_pinned_cache()
-                raise MemoryError(
-                    f"the weights need {format_bytes(sum(sizes))} of host memory, but only "
-                    f"{format_bytes(read_usable_host_bytes())} can be used; free some memory, or "
-                    "use sleep level 2"
-                )
+                raise _make_room_error(sum(sizes))
         copies.append([_allocate_host(size) for size in _split_size(n_bytes)])
         missing -= n_bytes
     return copies
+
+
+def _require_room(n_bytes: int) -> None:
+    if n_bytes > read_usable_host_bytes():
+        raise _make_room_error(n_bytes)
+
+
+def _make_room_error(n_bytes: int) -> MemoryError:
+    return MemoryError(
+        f"the weights need {format_bytes(n_bytes)} of host memory, but only "
+        f"{format_bytes(read_usable_host_bytes())} can be used; free some memory, or use sleep "
+        "level 2"
+    )
 
 
 def _split_size(n_bytes: int) -> Iterator[int]:

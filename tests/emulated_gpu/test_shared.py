@@ -1,5 +1,6 @@
 """The memory of a replica on a trainer's GPU, as the emulated driver counts it."""
 
+import ctypes
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -13,6 +14,7 @@ from support.emulated_gpu.full_size import (
     list_fallbacks,
     save_sparse_checkpoint,
 )
+from support.host_copies import list_copies
 from support.scoring import group, load_engine, rewards, unrelated
 
 from cluster import EngineConfig, Score
@@ -238,3 +240,22 @@ async def test_a_replica_that_restarts_asleep_takes_nothing_and_reports_a_full_g
     )
     leave_free(4)
     assert (await replica.follow()).level == 0
+
+
+def test_replicas_that_have_scored_other_chats_share_their_sleeping_weights(tmp_path, monkeypatch):
+    model = save_sparse_checkpoint(tmp_path, **QWEN3_06B | {"num_hidden_layers": 2})
+    size = (tmp_path / "model.safetensors").stat().st_size
+    monkeypatch.setattr("cluster.engine.host_memory.read_free_host_bytes", lambda _: 14 * size)
+    monkeypatch.setattr("cluster.serving.replica.host_budget.get_lock_folder", lambda: tmp_path)
+    config = EngineConfig(model=model, device="cuda", max_tokens=1024)
+    engines = [SharedGpuFactory(8)(config) for _ in range(2)]
+    rewards(engines[0], unrelated(1000, 30))
+    pinned = torch.cuda.host_memory_stats()["active_bytes.current"]
+    with monkeypatch.context() as patch:  # Without this, the emulator copies nothing.
+        patch.setattr(
+            ctypes.c_bool.in_dll(ctypes.CDLL("libcuda.so.1"), "emulated_values"), "value", True
+        )
+        for engine in engines:
+            engine.sleep()
+    assert len(list_copies()) == 1
+    assert 8 * (torch.cuda.host_memory_stats()["active_bytes.current"] - pinned) < 0.01 * size

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from urllib.parse import quote
@@ -31,8 +32,7 @@ REMOVAL_TIMEOUT_S = 10.0
 
 def get_lock_folder() -> Path:
     """Return the folder of this Ray cluster's locks on this node."""
-    session = get_session_dir()
-    assert session is not None, "a replica runs on a Ray node"
+    session = get_session_dir() or tempfile.gettempdir()  # A replica can also run without Ray.
     folder = Path(session) / "reward-cluster-locks"
     folder.mkdir(exist_ok=True)
     return folder

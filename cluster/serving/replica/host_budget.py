@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from cluster.config import EngineConfig
 from cluster.engine.host_memory import read_usable_host_bytes
@@ -18,6 +20,9 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 
 CUDA_PROCESS_BYTES = 2 * 2**30
 """An allowance for the host memory of the CUDA libraries in each process."""
+MAX_PINNED_SHARE = 0.2
+"""The share of the usable host memory that separate copies may take. They wake faster, but the
+trainer has not yet taken its own memory when the replicas first sleep."""
 
 
 @contextmanager
@@ -46,12 +51,28 @@ def admit_load(config: EngineConfig, n_replicas: int) -> Iterator[None]:
         yield
 
 
-def describe_sleep(config: EngineConfig, n_replicas: int) -> str:
+def select_sleep_registry(config: EngineConfig, n_replicas: int) -> Path | None:
+    """Return the `Engine.sleep_registry` of this node, or None if each replica may pin a copy."""
+    if n_replicas == 1 or config.device == "cpu":
+        return None
+    need = n_replicas * (estimate_weight_bytes(config) or 0)
+    if need <= MAX_PINNED_SHARE * read_usable_host_bytes():
+        return None
+    return get_lock_folder() / f"weights-{socket.gethostname()}"  # Nodes may share Ray's folder.
+
+
+def describe_sleep(config: EngineConfig, n_replicas: int, is_shared: bool = False) -> str:
     """Describe the host memory that all replicas need to keep their weights during sleep."""
     if config.tensor_parallel > 1:  # Sharded weights are always discarded.
         return ""
-    need, usable = n_replicas * (estimate_weight_bytes(config) or 0), read_usable_host_bytes()
-    line = f"Sleep at level 1 needs {format_bytes(need)} of host memory in all"
+    n_copies = 1 if is_shared else n_replicas
+    need = n_copies * (estimate_weight_bytes(config) or 0)
+    usable = read_usable_host_bytes()
+    copies = "one shared copy" if is_shared else "each replica's pinned copy"
+    line = (
+        f"Sleep at level 1 needs {format_bytes(need)} of host memory per machine, for {copies} of "
+        "the weights"
+    )
     if need <= usable:
         return f"{line}."
     return (

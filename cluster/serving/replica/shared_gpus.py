@@ -194,7 +194,8 @@ class SelectedGpus:
         held = describe_footprint(engine.max_memory_gib, resolve_device(engine.device))
         if saving := describe_max_tokens_saving(engine):
             held = f"{held}. {saving.removesuffix('.')}"
-        return Footprint(where, held, describe_sleep(engine, self.n_replicas))
+        is_shared = getattr(loaded.backend, "sleep_registry", None) is not None
+        return Footprint(where, held, describe_sleep(engine, self.n_replicas, is_shared))
 
 
 def _is_on_gpu(loaded: LoadedWeights | None) -> bool:
@@ -238,10 +239,12 @@ class SharedGpuFactory(EngineFactory):
     def __call__(self, config: EngineConfig) -> Backend:
         if self._limit_gib and config.device != "cpu":
             _wait_for_memory(config)
-        from cluster.serving.replica.host_budget import admit_load
+        from cluster.serving.replica.host_budget import admit_load, select_sleep_registry
 
         with admit_load(config, self._n_replicas) if self._n_replicas > 1 else nullcontext():
             backend = super().__call__(config)
+        if hasattr(backend, "sleep_registry"):
+            backend.sleep_registry = select_sleep_registry(config, self._n_replicas)
         self._keep_limit(config)
         return backend
 

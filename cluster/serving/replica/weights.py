@@ -32,6 +32,7 @@ from cluster.serving.replica.backends import (
     needs_all_tensors,
 )
 from cluster.serving.replica.coordinator import Fetch, ReplicaCoordinator
+from cluster.serving.replica.file_revisions import FileRevisions
 from cluster.serving.replica.loaded import LoadedWeights, apply_weights_config, require_memory
 from cluster.serving.replica.lock import DeviceWorker
 
@@ -121,6 +122,7 @@ class WeightManager:
         self._sleep = Sleep()
         self._last_good: DownloadedModel | None = None
         self._load_on_wake: DownloadedModel | None = None
+        self._wake_with: FileRevisions | None = None
         self._background_change: asyncio.Task[None] | None = None
         self._first_announcement: asyncio.Task[None] | None = None
 
@@ -334,6 +336,8 @@ class WeightManager:
         pass reads.
         """
         if self.loaded is not None:
+            if hasattr(self.loaded.backend, "release_host_copy"):
+                self.loaded.backend.release_host_copy()
             if adapted := self.loaded.swap_adapters(target.engine):
                 return adapted
             if target.drop_old_first:
@@ -424,6 +428,10 @@ class WeightManager:
         self._sleep = sleep
 
     def _release_device(self, keep_on_host: bool) -> None:
+        self._wake_with = None
+        if keep_on_host and self.loaded is not None:
+            adapters = self.loaded.backend.info.adapters
+            self._wake_with = FileRevisions(self.loaded.engine, self.loaded.checkpoint, adapters)
         if self.loaded is not None and isinstance(self.loaded.backend, SupportsSleep):
             keep_on_host &= getattr(self.loaded.backend, "can_offload", True)
             try:
@@ -478,6 +486,8 @@ class WeightManager:
                 _drop_tracebacks(error)
         if self.loaded is None:
             assert self._last_good is not None
+            if self._wake_with is not None:
+                await asyncio.to_thread(self._wake_with.require_same_files)
             await self._load(self._last_good)
         else:
             await self._adopt_update(await self._device.run(self._apply_published, self.loaded))

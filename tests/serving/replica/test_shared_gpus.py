@@ -271,3 +271,19 @@ def test_loads_take_turns_if_host_memory_is_short(monkeypatch, tmp_path, room, t
     monkeypatch.setattr(host_budget, "get_lock_folder", lambda: tmp_path.parent)
     with refusal, host_budget.admit_load(config, 8):
         pass
+
+
+@pytest.mark.parametrize(
+    ("n_replicas", "usable_gib", "needed_gib"),
+    [(8, 200, 14), (8, 559, 14), (8, 561, 112), (2, 200, 28)],
+)
+def test_replicas_share_a_copy_if_their_own_would_take_over_a_fifth(
+    monkeypatch, tmp_path, n_replicas, usable_gib, needed_gib
+):
+    monkeypatch.setattr(host_budget, "estimate_weight_bytes", lambda _: 14 * 2**30)
+    monkeypatch.setattr(host_budget, "read_usable_host_bytes", lambda: usable_gib * 2**30)
+    monkeypatch.setattr(host_budget, "get_lock_folder", lambda: tmp_path)
+    config = EngineConfig(device="cuda")
+    registry = host_budget.select_sleep_registry(config, n_replicas)
+    advice = host_budget.describe_sleep(config, n_replicas, registry is not None)
+    assert f"needs {needed_gib}.0 GiB of host memory per machine" in advice
