@@ -8,9 +8,9 @@ from cluster.rlhf.config import SftConfig
 from cluster.rlhf.policy import Policy, fine_tune
 
 
-def save_small_policy(folder):
+def save_small_policy(folder, width=16):
     tokenizer = AutoTokenizer.from_pretrained(locate("tiny"))
-    sizes = {"vocab_size": len(tokenizer), "hidden_size": 16, "intermediate_size": 32}
+    sizes = {"vocab_size": len(tokenizer), "hidden_size": width, "intermediate_size": 2 * width}
     layers = {"num_hidden_layers": 1, "num_attention_heads": 2, "num_key_value_heads": 1}
     ids = {key: getattr(tokenizer, key) for key in ("pad_token_id", "bos_token_id", "eos_token_id")}
     with torch.random.fork_rng():

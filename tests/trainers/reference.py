@@ -28,3 +28,9 @@ def encode(row):
 @torch.no_grad()
 def score(row):
     return load()[1](torch.tensor([encode(row)])).logits.item()
+
+
+@torch.no_grad()
+def score_chat(chat):
+    tokenizer, model = load()
+    return model(**tokenizer.apply_chat_template(chat, return_tensors="pt")).logits.item()
