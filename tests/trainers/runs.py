@@ -91,6 +91,8 @@ class Run:
         """Start the PPO recipe. It evaluates after every second step, which is not dumped."""
         # No flag turns these switches off again.
         recipe = re.sub(OPENRLHF_NEEDS_CUDA, "", (RECIPES / "openrlhf_ppo.sh").read_text())
+        if "--train.async_enable" in flags:
+            recipe = recipe.replace("--vllm.enable_sleep", "")
         (self.folder / "openrlhf_ppo.sh").write_text(recipe)
         shutil.copy(RECIPES / "openrlhf_reward.py", self.folder)
         sizes = f"""

@@ -30,6 +30,7 @@ def _(_):
     torch.cuda.current_device = lambda: Cpu("cpu")
     torch.cuda.set_device = lambda *_: None
     torch.cuda.synchronize = lambda *_: None
+    torch.cuda.current_stream = lambda *_: None
     # The weights reach the generator by value instead of as CUDA IPC handles.
     torch.multiprocessing.reductions.reduce_tensor = lambda weight: weight.float().numpy()
     sys.modules["vllm"] = openrlhf_vllm
@@ -44,6 +45,11 @@ def _(_):
         unpad_input=None,
     )
     stub("flash_attn.utils.distributed", all_gather=None)
+
+
+@after_import("openrlhf.utils.distributed_util")
+def _(module):
+    module.stateless_init_process_group = sys.modules["vllm"].Group
 
 
 @after_import("openrlhf.trainer.ray.utils")
