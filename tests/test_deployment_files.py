@@ -158,14 +158,17 @@ def test_ray_down_finds_ray_after_the_setup_commands(tmp_path):
             run_like_the_launcher(command)
     assert run_like_the_launcher("command -v ray").splitlines()[-1] == str(installed)
     assert (tmp_path / ".bashrc").read_text().count("export PATH") == 1
+    assert run_like_the_launcher("printenv RAY_AUTH_MODE").splitlines()[-1] == "token"
 
 
-def test_the_documented_launcher_command_waits_for_gpu_workers():
+def test_the_documented_launcher_command_waits_for_gpu_workers(tmp_path):
     page = (OPS / "docs/deployment.md").read_text()
     [arguments] = re.findall(
         r"(?m)^ray exec .* reward-cluster serve serve_config.yaml (.*)'$", page
     )
     assert "--replica.gpus-may-join" in arguments.split()
+    (tmp_path / "keys").write_text("a-key")
+    arguments = arguments.replace("~/reward-cluster", str(tmp_path))
     command = ["serve", str(OPS.parent / "serve_config.yaml"), *arguments.split(), "--check"]
     result = CliRunner().invoke(main, command)
     assert result.exit_code == 0, result.output
