@@ -112,6 +112,7 @@ def test_every_reward_arrives_although_the_ingress_is_killed(tmp_path, login):
         for job in (other, hook):
             assert job.wait(1000) == 0, job.log[-3000:]
         assert "plain 500" in other.log, "the Ingress must have died under load"
+        assert "failed the health check" not in service.program.log
     right = [score_with_transformers(*chat) for chat in chats]
     for name, n in (("same", N_FUTURES), ("other", N_FUTURES), ("hook", N_HOOK_CALLS)):
         rewards = json.loads((tmp_path / f"{name}.json").read_text())

@@ -68,6 +68,11 @@ STALL_TIMEOUT_S = 30.0
 fails its health check and is restarted."""
 MODEL_WANTED_S = 10.0
 """Seconds for which a client that found no loaded model is assumed to be waiting for one."""
+LINGER_PER_STREAM_S = 0.04
+"""Each other open stream makes a part wait this much longer for the rest of its call. A batch can
+have items of dozens of calls, and a message for each would swamp the Ingress."""
+MAX_IDLE_LINGER_S = 2.0
+"""A part leaves once nothing was scored for this long, before its caller's patience can end."""
 
 
 @use_single_event_loop
@@ -107,6 +112,7 @@ class Batcher(StatisticsHost):
         )
         self._sleep_record = SleepRecord(replicas.app_name)
         self._sleep_level = 0
+        self._n_streams = 0
         self._sleep_sync = CachedCall(self._read_sleep_state, 0.0)
         self._autoscaling = AutoscalingMonitor()
         self._stalled_since = time.monotonic()
@@ -173,9 +179,24 @@ class Batcher(StatisticsHost):
     ) -> AsyncIterator[tuple[list[int], BatchResult]]:
         """Like `score_batch`, but yield (indices, results) as batches complete."""
         call = self._admit(batch, priority, deadline, wait)
-        with self._track(call, job, job_name):
-            async for index in call.iter_completed():
-                yield index, self._make_result(call.get_results(index))
+        self._n_streams += 1
+        try:
+            with self._track(call, job, job_name):
+                async for index in call.iter_completed():
+                    index += await self._linger(call)
+                    yield index, self._make_result(call.get_results(index))
+        finally:
+            self._n_streams -= 1
+
+    async def _linger(self, call: PendingCall) -> list[int]:
+        until = time.monotonic() + LINGER_PER_STREAM_S * (self._n_streams - 1)
+        indices: list[int] = []
+        while not call.is_finished:
+            wait_s = min(until, self._scored_at + MAX_IDLE_LINGER_S) - time.monotonic()
+            if wait_s <= 0.001:  # The event loop's timers are no finer.
+                break
+            indices += await call.wait_for_rest(wait_s)
+        return indices
 
     @contextmanager
     def _track(

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from cluster.errors import (
@@ -114,6 +115,20 @@ class PendingCall:
             self._changed.clear()
             new, self._new_indices = self._new_indices, []
             yield new
+
+    async def wait_for_rest(self, seconds: float) -> list[int]:
+        """Wait until the call has finished or `seconds` have passed, and return the new indices."""
+        indices = []
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                async for new in self.iter_completed():
+                    indices += new
+        return indices
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether every item has a result."""
+        return not self._n_pending
 
     def get_results(self, indices: Sequence[int]) -> list[SequenceResult]:
         """Return the results for indices that `iter_completed` yielded."""

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from fastapi import Request
+from starlette.requests import ClientDisconnect
 
 from cluster.config import HttpConfig
-from cluster.errors import InvalidInput, NotReady, Overloaded, TooLong, TooSlow
+from cluster.errors import Cancelled, InvalidInput, NotReady, Overloaded, TooLong, TooSlow
 from cluster.serving.http.upload_timer import Ping, UploadTimer
 
 MAX_BUFFERED_BODIES = 32
@@ -56,6 +57,8 @@ class BodyReader:
                         raise _make_body_size_error(max_bytes)
                     self._reserve_buffer(len(chunk))
                     body += chunk
+        except ClientDisconnect:
+            raise Cancelled("the client disconnected before its request was read") from None
         except TimeoutError:
             seconds = self._config.body_timeout_s
             raise TooSlow(

@@ -183,6 +183,18 @@ async def test_a_stream_names_every_item_once(service):
     assert sorted(found) == [(i, i) for i in range(10)]
 
 
+@pytest.mark.parametrize(
+    ("takes_s", "n_streams", "n_parts"), [(0.1, 1, 10), (0.1, 50, 1), (9, 50, 10)]
+)
+async def test_many_streams_get_few_parts_unless_batches_are_slow(takes_s, n_streams, n_parts):
+    async def read():
+        return [index async for index, _ in service.batcher.score_stream(make_batch(*range(40)))]
+
+    service = Service(takes_s=takes_s)
+    for parts in await gather(*(read() for _ in range(n_streams))):
+        assert (len(parts), sorted(i for part in parts for i in part)) == (n_parts, [*range(40)])
+
+
 async def test_an_error_affects_one_item_and_is_not_cached(service):
     service.errors = {1: NotFinite("NaN")}
     assert await service.rewards(1, 2) == ["not_finite", 2]
