@@ -7,6 +7,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+# This comes first, so that a missing aiohttp is reported.
+from cluster.serving.client.http_transport import MAX_HOLD_S, HttpTransport
+
+# isort: split
 from cluster.data.transforms import parse_transforms
 from cluster.errors import RewardError
 from cluster.serving.call_merger import MergedCalls
@@ -17,7 +21,6 @@ from cluster.serving.client.http_call import (
     DEFAULT_URL,
     READY_ROUTE,
 )
-from cluster.serving.client.http_transport import MAX_HOLD_S, HttpTransport
 from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:

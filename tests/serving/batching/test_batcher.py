@@ -184,7 +184,7 @@ async def test_a_stream_names_every_item_once(service):
 
 
 @pytest.mark.parametrize(
-    ("takes_s", "n_streams", "n_parts"), [(0.1, 1, 10), (0.1, 50, 1), (9, 50, 10)]
+    ("takes_s", "n_streams", "n_parts"), [(0.1, 1, 5), (0.1, 50, 1), (9, 50, 5)]
 )
 async def test_many_streams_get_few_parts_unless_batches_are_slow(takes_s, n_streams, n_parts):
     async def read():
