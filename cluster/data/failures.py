@@ -46,14 +46,13 @@ UNFINISHED_REASONING = "the response ends in its reasoning"
 TIMED_OUT = "the rule or function returned no result within"
 """Begins the error of a timeout, which is the sample's fault only after controls have passed."""
 LONE_MEMBER = "every other response of the group failed"
-_OUT_OF_DEVICE_MEMORY = "does not fit even in a batch of its own"
 
 
 def _comes_with_length(error: RewardError) -> bool:
     """Return whether `error` is typical of the longest responses, which arrive together."""
     if not error.sample_fault:
         return False
-    causes = (TIMED_OUT, LONE_MEMBER, _OUT_OF_DEVICE_MEMORY)
+    causes = (TIMED_OUT, LONE_MEMBER)
     return error.code == TooLong.code or any(cause in error.message for cause in causes)
 
 

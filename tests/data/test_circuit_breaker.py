@@ -2,12 +2,14 @@
 
 import asyncio
 import pickle
+from types import SimpleNamespace
 
 import pytest
 from support.http import made_score
 
 from cluster import rewards_of
 from cluster.data.failures import CircuitBreaker
+from cluster.engine.engine import _build_out_of_memory_error
 from cluster.errors import ConfigError, NotFinite, ScoringFailed, TooLong
 from cluster.integrations.policy_text import score_samples_async
 from cluster.rewards.groups import make_lone_member_error
@@ -72,3 +74,11 @@ async def test_overlong_chats_may_overtake_the_first_reward():
     assert rewards_of(LATE[:1] * 200, 0) == [0] * 200
     model.set_result([GOOD])
     await waiting
+
+
+def test_a_device_that_has_lost_its_memory_opens_the_breaker():
+    breaker = CircuitBreaker()
+    rewards_of([GOOD] * 128, 0, breaker=breaker)
+    error = _build_out_of_memory_error(SimpleNamespace(n_tokens=600), longest_scored=1000)
+    with pytest.raises(ScoringFailed, match="no substitute is used"):
+        rewards_of([error] * 128, 0, breaker=breaker)
