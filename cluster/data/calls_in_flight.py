@@ -1,7 +1,7 @@
 """Tracks the scoring calls of this process that still wait for results.
 
 An overlong chat fails at once, while one that fits waits for the model. A circuit breaker therefore
-concludes that no chat fits only when no call is in flight.
+concludes that no chat fits only after the calls in flight have ended.
 """
 
 from __future__ import annotations
@@ -27,5 +27,9 @@ def track_call() -> Iterator[Callable[[], None]]:
         _calls.discard(call)
 
 
-def has_calls_in_flight() -> bool:
-    return bool(_calls)
+def has_calls_in_flight(among: set[object] | None = None) -> bool:
+    return bool(_calls) if among is None else not among.isdisjoint(_calls)
+
+
+def copy_calls_in_flight() -> set[object]:
+    return _calls.copy()

@@ -18,7 +18,7 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from cluster.data.calls_in_flight import has_calls_in_flight
+from cluster.data.calls_in_flight import copy_calls_in_flight, has_calls_in_flight
 from cluster.errors import (
     ConfigError,
     EmptyInput,
@@ -79,6 +79,7 @@ class CircuitBreaker:
         self._recent: list[bool] = []
         self._has_succeeded = False
         self._n_overlong = 0
+        self._awaited_calls: set[object] | None = None
         self._nothing_fits = False
         self._lock = threading.Lock()
 
@@ -122,7 +123,10 @@ class CircuitBreaker:
             if self._has_succeeded or self._max_rate >= 1:
                 return ""
             self._n_overlong += n
-            if self._n_overlong >= MIN_SAMPLES and not has_calls_in_flight():
+            # Other rewards or jobs may always have a call in flight, so later ones are not awaited.
+            if self._awaited_calls is None and self._n_overlong >= WINDOW_SAMPLES:
+                self._awaited_calls = copy_calls_in_flight()
+            if self._n_overlong >= MIN_SAMPLES and not has_calls_in_flight(self._awaited_calls):
                 self._nothing_fits = True
             return self._explain(self._n_overlong, self._n_overlong) if self._nothing_fits else ""
 

@@ -82,3 +82,21 @@ def test_a_device_that_has_lost_its_memory_opens_the_breaker():
     error = _build_out_of_memory_error(SimpleNamespace(n_tokens=600), longest_scored=1000)
     with pytest.raises(ScoringFailed, match="no substitute is used"):
         rewards_of([error] * 128, 0, breaker=breaker)
+
+
+async def test_the_calls_of_a_slower_reward_do_not_hide_that_nothing_fits():
+    breaker = CircuitBreaker()
+
+    async def run_step():
+        judge = asyncio.Future()
+        waiting = asyncio.create_task(score_samples_async(lambda _: judge, [("Q", "A")], None))
+        await asyncio.sleep(0)
+        try:
+            rewards_of(LATE[:1] * 128, 0, breaker=breaker)
+        finally:
+            judge.set_result([GOOD])
+            await waiting
+
+    await run_step()
+    with pytest.raises(TooLong, match="no substitute is used"):
+        await run_step()
