@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from cluster.data.conversation import make_user_message
 from cluster.data.final_answer import has_reasoning
+from cluster.data.response import split_reasoning
 from cluster.data.rollout import read_rollout
 from cluster.data.text.generation import THINK
 from cluster.errors import InvalidInput
@@ -91,6 +92,7 @@ class _CompletionReader:
             _policies[trainer] = _load_policy(trainer)
         self._policy = _policies[trainer]
         self._variables = getattr(trainer, "chat_template_kwargs", None) or {}
+        self._has_own_rollouts = getattr(trainer, "rollout_func", None) is not None
         self._rendered: dict[str, str] = {}
 
     def read(self, prompt: Any, completion: Any, ids: Sequence[int]) -> Conversation | None:
@@ -111,6 +113,8 @@ class _CompletionReader:
             return reading.to_conversation() if has_reasoning(reading.messages[-1]) else None
         else:
             seen = self._render(prompt)
+            if self._has_own_rollouts:
+                seen = _remove_prefill(seen, text)
             # Only the response is needed. The prompt stays TRL's, with its media.
             placeholder = [make_user_message("?")]
             turn = read_rollout(self._policy.converter, seen, written, 0, placeholder).messages[-1]
@@ -134,6 +138,16 @@ class _CompletionReader:
                 message = f"the template raised {error!r:.200}; {_RENDER_THE_PROMPTS}"
                 raise InvalidInput(message) from error
         return self._rendered[key]
+
+
+def _remove_prefill(prompt: str, response: str) -> str:
+    """Remove the template's `<think>`, unless the response shows that the policy has reasoned."""
+    stripped = prompt.rstrip()
+    if not stripped.endswith(THINK) or split_reasoning(response).reasoning is not None:
+        return prompt
+    cause = "TRL's hook cannot know whether `rollout_func` ends its prompts with `<think>`"
+    warn_about_reasoning(cause, _RENDER_THE_PROMPTS)
+    return stripped.removesuffix(THINK)
 
 
 def _load_policy(trainer: Any) -> PolicyTokens:

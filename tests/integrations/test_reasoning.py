@@ -249,3 +249,12 @@ def test_the_remedies_for_hooks_without_ids(caplog):
     parsed = [answer("", reasoning_content=one.text)]
     assert asyncio.run(verifiers.reward_func(FAILED)([ASKED], parsed)) == FAILED
     assert WARNING not in caplog.text
+
+
+def test_a_rollout_function_may_have_turned_thinking_off(reward, caplog):
+    one = Rollout(OPENS, False)
+    one.rollout_func = object()
+    one.write("36.<|im_end|>")
+    assert by_trl(one) == reward([ASKED, answer("36.")])
+    assert "`rollout_func`" in caplog.text
+    assert by_trl(one, prompt=one.prompt, completion="36.") == FAILED
