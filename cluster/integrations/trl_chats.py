@@ -20,7 +20,7 @@ from cluster.data.text.generation import THINK
 from cluster.errors import InvalidInput
 from cluster.integrations.answer_only import check_unmarked, fetch_answer_only, warn_about_reasoning
 from cluster.integrations.policy_tokens import PolicyTokens, restore_special_tokens
-from cluster.integrations.samples import build_conversation
+from cluster.integrations.samples import build_conversation, to_messages
 from cluster.types import Conversation, Message
 
 _REASONING_WORD = re.compile("(?i)think|reasoning")
@@ -111,6 +111,8 @@ class _CompletionReader:
         elif isinstance(prompt, str):
             reading = read_rollout(self._policy.converter, prompt, written, 0)
             return reading.to_conversation() if has_reasoning(reading.messages[-1]) else None
+        elif _ends_with_assistant(prompt) and split_reasoning(text).prefill:
+            return None  # An opening tag would make the prompt's last turn a part of the answer.
         else:
             seen = self._render(prompt)
             if self._has_own_rollouts:
@@ -138,6 +140,11 @@ class _CompletionReader:
                 message = f"the template raised {error!r:.200}; {_RENDER_THE_PROMPTS}"
                 raise InvalidInput(message) from error
         return self._rendered[key]
+
+
+def _ends_with_assistant(prompt: Any) -> bool:
+    messages = to_messages(prompt)
+    return bool(messages) and messages[-1].get("role") == "assistant"
 
 
 def _remove_prefill(prompt: str, response: str) -> str:

@@ -258,3 +258,9 @@ def test_a_rollout_function_may_have_turned_thinking_off(reward, caplog):
     assert by_trl(one) == reward([ASKED, answer("36.")])
     assert "`rollout_func`" in caplog.text
     assert by_trl(one, prompt=one.prompt, completion="36.") == FAILED
+
+
+def test_a_start_of_the_reasoning_in_the_prompt_is_not_rated(reward):
+    prompt = [ASKED, answer("Let me see. ")]
+    assert by_trl(Rollout(OPENS, False), prompt=prompt) == reward([ASKED, answer("36.")])
+    assert by_trl(Rollout(OPENS, True), prompt=prompt) == FAILED
