@@ -64,6 +64,15 @@ def fetch_answer_only(scorer: Any) -> bool | None:
         return known.answer_only
 
 
+def needs_reasoning_tags(service: HookService) -> bool:
+    """Return whether to restore tags that a trainer has dropped, and warn if that is unknown."""
+    answer_only = fetch_answer_only(service)
+    if answer_only is None:
+        cause = "the service has not said whether it has that setting"
+        warn_about_reasoning(cause, "upgrade the service, or check `reward-cluster status`")
+    return bool(answer_only)
+
+
 def _refresh(known: _Known, scorer: HookService | Client) -> None:
     if isinstance(scorer, HookService) and scorer._client is None:
         scorer.score([])  # This connects, and sends nothing.

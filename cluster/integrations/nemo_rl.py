@@ -28,7 +28,7 @@ from cluster.data.converter import BUILT_IN, Converter, Reading
 from cluster.data.final_answer import has_reasoning
 from cluster.data.results import catch_invalid
 from cluster.data.text.generation import continue_turn
-from cluster.integrations.answer_only import NAME_THE_POLICY, check_unmarked, fetch_answer_only
+from cluster.integrations.answer_only import NAME_THE_POLICY, check_unmarked, needs_reasoning_tags
 from cluster.integrations.policy_text import find_policy
 from cluster.integrations.policy_tokens import restore_special_tokens
 from cluster.integrations.samples import messages_to_conversation, select_fields, to_messages
@@ -90,7 +90,7 @@ class RewardModel:
         converter = self._service.converter or BUILT_IN
         policy = find_policy(self._policy)
         logs = message_log_batch
-        if policy and fetch_answer_only(self._service):
+        if policy and needs_reasoning_tags(self._service):
             logs = [[_restore_reasoning(each, policy) for each in log] for log in logs]
         chats = [catch_invalid(_convert_log, log, converter) for log in logs]
         columns = self._service.rewards_by_name(

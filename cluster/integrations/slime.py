@@ -36,7 +36,7 @@ from cluster.data.rollout import (
 from cluster.data.text.generation import THINK
 from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT, UNSENT, add_trainer_rewards
 from cluster.errors import ConfigError
-from cluster.integrations.answer_only import check_unmarked_async, fetch_answer_only
+from cluster.integrations.answer_only import check_unmarked_async, needs_reasoning_tags
 from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
@@ -184,9 +184,9 @@ def _read_sample(args: Any, policy: str | None, sample: Any, service: HookServic
         seen = decode(ids[max(n_prompt - PROMPT_END_TOKENS, 0) : n_prompt])
         prompt = _remove_unseen_prefill(converter, prompt, seen)
         lacks_prefill = not is_text and seen.rstrip().endswith(THINK)
-        if lacks_prefill and fetch_answer_only(service):
+        if lacks_prefill and needs_reasoning_tags(service):
             prompt = decode(ids[:n_prompt])
-        if getattr(args, "rollout_skip_special_tokens", False) and fetch_answer_only(service):
+        if getattr(args, "rollout_skip_special_tokens", False) and needs_reasoning_tags(service):
             response = decode(ids[n_prompt:])
     hides_replies = bool(mask) and not mask[0] and _has_environment(args, sample)
     if hides_replies:

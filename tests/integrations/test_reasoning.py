@@ -264,3 +264,14 @@ def test_a_start_of_the_reasoning_in_the_prompt_is_not_rated(reward):
     prompt = [ASKED, answer("Let me see. ")]
     assert by_trl(Rollout(OPENS, False), prompt=prompt) == reward([ASKED, answer("36.")])
     assert by_trl(Rollout(OPENS, True), prompt=prompt) == FAILED
+
+
+@pytest.mark.parametrize("hook", ["slime, messages", "slime, no special tokens", "NeMo-RL"])
+def test_other_hooks_warn_about_an_earlier_service_too(hook, serve, caplog, monkeypatch, tmp_path):
+    serve(None)
+    one = Rollout(OPENS, True)
+    one.tokenizer.save_pretrained(tmp_path)
+    monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(tmp_path))
+    for _ in range(2):
+        WITH_POLICY[hook](one)
+    assert caplog.text.count("upgrade the service") == 1
