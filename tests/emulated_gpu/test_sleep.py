@@ -52,8 +52,8 @@ def set_sleep(monkeypatch):
     return set_level
 
 
-async def start(model, **weights):
-    replica = Replica(EngineConfig(**SETTINGS), Engine.load, 600)
+async def start(model, load=Engine.load, **weights):
+    replica = Replica(EngineConfig(**SETTINGS), load, 600)
     await replica.reconfigure({"model": str(model), **weights})
     return replica
 
@@ -135,3 +135,26 @@ async def test_values_from_overwritten_files_never_score_on_a_full_host(
     await set_sleep(replica, 2)
     await set_sleep(replica, 0)
     assert await score(replica, "a") != old
+
+
+async def test_values_that_are_overwritten_while_a_reload_waits_never_score(
+    model, new_file, random_checkpoint, set_sleep, monkeypatch
+):
+    def load(config):
+        if written_meanwhile:
+            shutil.copy(written_meanwhile.pop(), model)
+        return Engine.load(config)
+
+    written_meanwhile = []
+    replica = await start(model, load)
+    old = await score(replica)
+    monkeypatch.setattr("cluster.engine.host_memory.read_free_host_bytes", lambda _: 0)
+    await set_sleep(replica, 1)
+    asleep_bytes = torch.cuda.memory_reserved()
+    written_meanwhile.append(new_file)
+    state = await set_sleep(replica, 0)
+    assert f"{model} have changed" in str(state)
+    assert torch.cuda.memory_reserved() <= asleep_bytes
+    shutil.copy(Path(random_checkpoint, new_file.name), model)
+    await set_sleep(replica, 0)
+    assert await score(replica) == old

@@ -306,9 +306,9 @@ class WeightManager:
             return False
         return not await asyncio.to_thread(self.loaded.find_changed_files)
 
-    async def _load(self, target: DownloadedModel) -> None:
+    async def _load(self, target: DownloadedModel, expected: FileRevisions | None = None) -> None:
         old_load_id = None if self.loaded is None else self.loaded.load_id
-        self.loaded = loaded = await self._device.run(self._build_within_limit, target)
+        self.loaded = loaded = await self._device.run(self._build_checked, target, expected)
         if old_load_id is not None and isinstance(loaded.backend, SupportsCacheSizing):
             await self._device.run(loaded.backend.size_prefix_cache)  # The old weights are gone.
         announcement = self._coordinator.announce(loaded, old_load_id)
@@ -318,6 +318,22 @@ class WeightManager:
             await announcement
         self._last_good = target._replace(engine=loaded.engine)
         logger.info("Serving %s at revision %s.", target.engine.model, loaded.get_source().revision)
+
+    def _build_checked(
+        self, target: DownloadedModel, expected: FileRevisions | None
+    ) -> LoadedWeights:
+        """Call `_build_within_limit`, and refuse files that differ from `expected`, if given."""
+        if expected is None:
+            return self._build_within_limit(target)
+        expected.require_same_files()
+        loaded = self._build_within_limit(target)
+        try:
+            expected.require_same_files()  # A load can wait minutes for its turn.
+        except Exception:
+            if isinstance(loaded.backend, SupportsSleep):
+                loaded.backend.sleep(False)
+            raise
+        return loaded
 
     def _build_within_limit(self, target: DownloadedModel) -> LoadedWeights:
         """Call `_build_weights`, through the factory's `fit` if the factory chose the limit."""
@@ -486,9 +502,7 @@ class WeightManager:
                 _drop_tracebacks(error)
         if self.loaded is None:
             assert self._last_good is not None
-            if self._wake_with is not None:
-                await asyncio.to_thread(self._wake_with.require_same_files)
-            await self._load(self._last_good)
+            await self._load(self._last_good, self._wake_with)
         else:
             await self._adopt_update(await self._device.run(self._apply_published, self.loaded))
 
