@@ -9,8 +9,6 @@ import ray
 
 from cluster import connect, rewards_of
 
-MAX_PENDING = 4096
-
 ray.init(num_cpus=1, include_dashboard=False)
 client = connect()
 for step in count():
@@ -18,11 +16,8 @@ for step in count():
     while not file.exists():
         time.sleep(0.2)
     print(f"step {step} has begun", flush=True)
-    futures = []
-    for chat in json.loads(file.read_text()):
-        futures.append(client.score.remote([chat]))
-        if len(futures) >= MAX_PENDING:
-            ray.wait([futures[-MAX_PENDING]])
+    chats = json.loads(file.read_text())
+    futures = [client.score.remote([chat]) for chat in chats]
     rewards = [rewards_of(ray.get(future))[0] for future in futures]
     Path(f"rewards-{step}.json").write_text(json.dumps(rewards))
     print(f"step {step} is complete", flush=True)
