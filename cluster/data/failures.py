@@ -18,7 +18,7 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from cluster.data.calls_in_flight import has_calls_in_flight
+from cluster.data.calls_in_flight import copy_calls_in_flight, has_calls_in_flight
 from cluster.errors import (
     ConfigError,
     EmptyInput,
@@ -46,14 +46,13 @@ UNFINISHED_REASONING = "the response ends in its reasoning"
 TIMED_OUT = "the rule or function returned no result within"
 """Begins the error of a timeout, which is the sample's fault only after controls have passed."""
 LONE_MEMBER = "every other response of the group failed"
-_OUT_OF_DEVICE_MEMORY = "does not fit even in a batch of its own"
 
 
 def _comes_with_length(error: RewardError) -> bool:
     """Return whether `error` is typical of the longest responses, which arrive together."""
     if not error.sample_fault:
         return False
-    causes = (TIMED_OUT, LONE_MEMBER, _OUT_OF_DEVICE_MEMORY)
+    causes = (TIMED_OUT, LONE_MEMBER)
     return error.code == TooLong.code or any(cause in error.message for cause in causes)
 
 
@@ -80,6 +79,7 @@ class CircuitBreaker:
         self._recent: list[bool] = []
         self._has_succeeded = False
         self._n_overlong = 0
+        self._awaited_calls: set[object] | None = None
         self._nothing_fits = False
         self._lock = threading.Lock()
 
@@ -123,7 +123,10 @@ class CircuitBreaker:
             if self._has_succeeded or self._max_rate >= 1:
                 return ""
             self._n_overlong += n
-            if self._n_overlong >= MIN_SAMPLES and not has_calls_in_flight():
+            # Other rewards or jobs may always have a call in flight, so later ones are not awaited.
+            if self._awaited_calls is None and self._n_overlong >= WINDOW_SAMPLES:
+                self._awaited_calls = copy_calls_in_flight()
+            if self._n_overlong >= MIN_SAMPLES and not has_calls_in_flight(self._awaited_calls):
                 self._nothing_fits = True
             return self._explain(self._n_overlong, self._n_overlong) if self._nothing_fits else ""
 

@@ -32,6 +32,7 @@ from cluster.serving.replica.backends import (
     needs_all_tensors,
 )
 from cluster.serving.replica.coordinator import Fetch, ReplicaCoordinator
+from cluster.serving.replica.file_revisions import FileRevisions
 from cluster.serving.replica.loaded import LoadedWeights, apply_weights_config, require_memory
 from cluster.serving.replica.lock import DeviceWorker
 
@@ -121,6 +122,7 @@ class WeightManager:
         self._sleep = Sleep()
         self._last_good: DownloadedModel | None = None
         self._load_on_wake: DownloadedModel | None = None
+        self._wake_with: FileRevisions | None = None
         self._background_change: asyncio.Task[None] | None = None
         self._first_announcement: asyncio.Task[None] | None = None
 
@@ -304,9 +306,9 @@ class WeightManager:
             return False
         return not await asyncio.to_thread(self.loaded.find_changed_files)
 
-    async def _load(self, target: DownloadedModel) -> None:
+    async def _load(self, target: DownloadedModel, expected: FileRevisions | None = None) -> None:
         old_load_id = None if self.loaded is None else self.loaded.load_id
-        self.loaded = loaded = await self._device.run(self._build_within_limit, target)
+        self.loaded = loaded = await self._device.run(self._build_checked, target, expected)
         if old_load_id is not None and isinstance(loaded.backend, SupportsCacheSizing):
             await self._device.run(loaded.backend.size_prefix_cache)  # The old weights are gone.
         announcement = self._coordinator.announce(loaded, old_load_id)
@@ -316,6 +318,22 @@ class WeightManager:
             await announcement
         self._last_good = target._replace(engine=loaded.engine)
         logger.info("Serving %s at revision %s.", target.engine.model, loaded.get_source().revision)
+
+    def _build_checked(
+        self, target: DownloadedModel, expected: FileRevisions | None
+    ) -> LoadedWeights:
+        """Call `_build_within_limit`, and refuse files that differ from `expected`, if given."""
+        if expected is None:
+            return self._build_within_limit(target)
+        expected.require_same_files()
+        loaded = self._build_within_limit(target)
+        try:
+            expected.require_same_files()  # A load can wait minutes for its turn.
+        except Exception:
+            if isinstance(loaded.backend, SupportsSleep):
+                loaded.backend.sleep(False)
+            raise
+        return loaded
 
     def _build_within_limit(self, target: DownloadedModel) -> LoadedWeights:
         """Call `_build_weights`, through the factory's `fit` if the factory chose the limit."""
@@ -334,6 +352,8 @@ class WeightManager:
         pass reads.
         """
         if self.loaded is not None:
+            if hasattr(self.loaded.backend, "release_host_copy"):
+                self.loaded.backend.release_host_copy()
             if adapted := self.loaded.swap_adapters(target.engine):
                 return adapted
             if target.drop_old_first:
@@ -424,6 +444,10 @@ class WeightManager:
         self._sleep = sleep
 
     def _release_device(self, keep_on_host: bool) -> None:
+        self._wake_with = None
+        if keep_on_host and self.loaded is not None:
+            adapters = self.loaded.backend.info.adapters
+            self._wake_with = FileRevisions(self.loaded.engine, self.loaded.checkpoint, adapters)
         if self.loaded is not None and isinstance(self.loaded.backend, SupportsSleep):
             keep_on_host &= getattr(self.loaded.backend, "can_offload", True)
             try:
@@ -478,7 +502,7 @@ class WeightManager:
                 _drop_tracebacks(error)
         if self.loaded is None:
             assert self._last_good is not None
-            await self._load(self._last_good)
+            await self._load(self._last_good, self._wake_with)
         else:
             await self._adopt_update(await self._device.run(self._apply_published, self.loaded))
 
