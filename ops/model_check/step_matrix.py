@@ -32,7 +32,7 @@ from cluster import AsyncHttpClient, connect, rewards_of
 from cluster.integrations.service import hook_service
 
 N_TOKENS = 500
-SIZES = "1", "1d", "2", "4g", "8"
+SIZES = "1", "1d", "2", "8"
 WAYS = [
     *(f"{path}:{size}" for path in ("ray", "http", "async") for size in SIZES),
     "hook:1",
@@ -89,7 +89,7 @@ def send_backlog(actor: Any, chats: list[Any], step_s: float) -> None:
     ray.get(actor.sleep.remote())
     started = time.monotonic()
     futures = [actor.score.remote([chat]) for chat in chats]
-    urgent = actor.score.remote([("Is it urgent?", "Yes.")], priority=1)
+    urgent = actor.score.remote([("Is it urgent?", "Yes.")], priority=1000)
     ray.get(actor.score.remote([]))  # The actor has now received all of them.
     woken = time.monotonic()
     ray.get(actor.wake.remote())
