@@ -287,7 +287,7 @@ class HttpConfig(Stored):
     max_slow_bodies: Count = 128
     """Maximum number of concurrent uploads that take longer than 1 s. If there are more, the
     oldest gets 408."""
-    max_requests: Count = 1024
+    max_requests: Count = 1000
     """Maximum number of requests in flight; further ones get 429. Health probes are never rejected.
     """
     max_items: Count = 4096

@@ -15,7 +15,7 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 from transformers.convert_slow_tokenizer import TikTokenConverter
 
 import cluster
-from cluster.config import ClusterConfig, EngineConfig, ReplicaConfig, SchedulerConfig
+from cluster.config import ClusterConfig, EngineConfig, HttpConfig, ReplicaConfig, SchedulerConfig
 from cluster.serving.deployment.local_cluster import free_port, local_service
 from cluster.types import TokenIds
 
@@ -74,6 +74,7 @@ def simulated_service(folder: Path) -> Iterator[str]:
         engine=EngineConfig(model=str(folder), device="cpu"),
         replica=ReplicaConfig(backend="sleep"),
         scheduler=SchedulerConfig(dedupe_s=0),
+        http=HttpConfig(max_requests=1024),  # Plain posts over that many connections do not retry.
     )
     replicas = {"num_replicas": 8, "ray_actor_options": {"num_cpus": 0}}
     port = free_port()
