@@ -12,6 +12,7 @@ import io
 import math
 import pickle
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context
@@ -69,8 +70,8 @@ fails its health check and is restarted."""
 MODEL_WANTED_S = 10.0
 """Seconds for which a client that found no loaded model is assumed to be waiting for one."""
 LINGER_PER_STREAM_S = 0.04
-"""Each other open stream makes a part wait this much longer for the rest of its call. A batch can
-have items of dozens of calls, and a message for each would swamp the Ingress."""
+"""Each other stream of its priority makes a part wait this long for the rest of its call. A batch
+can have items of dozens of calls, and a message for each would swamp the Ingress."""
 MAX_IDLE_LINGER_S = 2.0
 """A part leaves once nothing was scored for this long, before its caller's patience can end."""
 
@@ -112,7 +113,7 @@ class Batcher(StatisticsHost):
         )
         self._sleep_record = SleepRecord(replicas.app_name)
         self._sleep_level = 0
-        self._n_streams = 0
+        self._n_streams: Counter[int] = Counter()  # by priority
         self._sleep_sync = CachedCall(self._read_sleep_state, 0.0)
         self._autoscaling = AutoscalingMonitor()
         self._stalled_since = time.monotonic()
@@ -179,17 +180,17 @@ class Batcher(StatisticsHost):
     ) -> AsyncIterator[tuple[list[int], BatchResult]]:
         """Like `score_batch`, but yield (indices, results) as batches complete."""
         call = self._admit(batch, priority, deadline, wait)
-        self._n_streams += 1
+        self._n_streams[priority] += 1
         try:
             with self._track(call, job, job_name):
                 async for index in call.iter_completed():
-                    index += await self._linger(call)
+                    index += await self._linger(call, priority)
                     yield index, self._make_result(call.get_results(index))
         finally:
-            self._n_streams -= 1
+            self._n_streams[priority] -= 1
 
-    async def _linger(self, call: PendingCall) -> list[int]:
-        until = time.monotonic() + LINGER_PER_STREAM_S * (self._n_streams - 1)
+    async def _linger(self, call: PendingCall, priority: int) -> list[int]:
+        until = time.monotonic() + LINGER_PER_STREAM_S * (self._n_streams[priority] - 1)
         indices: list[int] = []
         while not call.is_finished:
             wait_s = min(until, self._scored_at + MAX_IDLE_LINGER_S) - time.monotonic()

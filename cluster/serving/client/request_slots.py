@@ -11,7 +11,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+from cluster.errors import NotReady
 from cluster.serving.calls import CallOptions
+from cluster.serving.client.http_call import MIN_TIMEOUT_S, OutOfPatience
 
 MAX_REQUESTS = 256
 """The requests in flight for each priority. Thousands would leave Serve's proxy no time to work."""
@@ -50,7 +52,11 @@ class RequestSlots:
 
     @asynccontextmanager
     async def take(self, options: CallOptions, patience_s: float) -> AsyncIterator[None]:
-        """Hold a slot during the block. At the call's deadline, the block runs without one."""
+        """Hold a slot during the block. At the call's deadline, the block runs without one.
+
+        Raises:
+            NotReady: No slot was free, and no reward has arrived for twice the patience.
+        """
         request = _Request(options.priority, asyncio.get_running_loop().create_future())
         try:
             await self._wait(request, options.deadline, patience_s)
@@ -62,17 +68,27 @@ class RequestSlots:
                 self._admit_waiting()
 
     async def _wait(self, request: _Request, deadline: float | None, patience_s: float) -> None:
+        for is_overdue in (False, True):
+            self._enqueue(request, is_overdue)
+            if deadline is None:
+                await self._wait_while_scoring(request, max(patience_s, MIN_TIMEOUT_S))
+            elif not request.admitted.done():
+                left_s = deadline - time.monotonic()
+                await asyncio.wait([request.admitted], timeout=left_s if is_overdue else left_s / 2)
+            if request.admitted.done():
+                return
+        if deadline is None:
+            raise NotReady(
+                "the call was not sent, because the client's earlier requests have had no reward "
+                f"for over {patience_s:g} s; check `reward-cluster status`, or raise `patience_s`"
+            ) from OutOfPatience()
+
+    async def _wait_while_scoring(self, request: _Request, patience_s: float) -> None:
         started_at = time.monotonic()
-        self._enqueue(request, is_overdue=False)
-        wait_s = patience_s if deadline is None else (deadline - started_at) / 2
+        wait_s = patience_s
         while wait_s > 0 and not request.admitted.done():
             await asyncio.wait([request.admitted], timeout=None if wait_s == math.inf else wait_s)
-            idle_s = time.monotonic() - max(started_at, self._scored_at)
-            wait_s = patience_s - idle_s if deadline is None else 0.0
-        if not request.admitted.done():
-            self._enqueue(request, is_overdue=True)
-            left_s = None if deadline is None else deadline - time.monotonic()
-            await asyncio.wait([request.admitted], timeout=left_s)
+            wait_s = max(started_at, self._scored_at) + patience_s - time.monotonic()
 
     def _enqueue(self, request: _Request, is_overdue: bool) -> None:
         self._dequeue(request)
@@ -97,7 +113,9 @@ class RequestSlots:
     def _has_room(self, priority: int, is_overdue: bool) -> bool:
         n_lower = sum(n for other, n in self._in_flight.items() if other < priority)
         n_others = self._in_flight.total() - n_lower
-        n_left = self._n_connections - n_lower
+        if not n_others:  # It is the first request above all those in flight.
+            return n_lower < self._n_connections - 1
+        n_left = self._n_connections * 15 // 16 - n_lower  # The rest is for such requests.
         if is_overdue:
-            return n_others < n_left * 5 // 6
-        return n_others < n_left * 2 // 3 and self._in_flight[priority] < MAX_REQUESTS
+            return n_others < n_left * 7 // 8
+        return n_others < n_left * 3 // 4 and self._in_flight[priority] < MAX_REQUESTS

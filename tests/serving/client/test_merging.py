@@ -3,6 +3,7 @@
 import asyncio
 import os
 import subprocess
+import time
 from collections import OrderedDict
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from support.serving import expected
 from cluster import AsyncHttpClient, HttpClient, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import NotReady
+from cluster.serving.calls import CallOptions
 from cluster.serving.client import http_transport, request_slots
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.app import build_http_app
@@ -135,6 +137,18 @@ async def test_urgent_and_control_calls_get_a_connection_behind_a_backlog(servic
         finally:
             released.append(True)
         assert [*map(rewards_of, await backlog)] == [[urgent] * 20] * 60
+
+
+async def test_queued_calls_do_not_each_wait_for_an_outage_anew(virtual_time, monkeypatch):
+    async def call():
+        async with slots.take(CallOptions(), patience_s=600):
+            await asyncio.sleep(601)
+
+    monkeypatch.setattr(request_slots, "count_allowed_connections", lambda: 30)
+    slots, started = request_slots.RequestSlots(), time.monotonic()
+    errors = await asyncio.gather(*(call() for _ in range(500)), return_exceptions=True)
+    assert sum("the call was not sent" in str(error) for error in errors) > 400
+    assert time.monotonic() - started < 3 * 600
 
 
 async def test_a_gateway_that_rejects_a_merged_request_fails_no_call(service, encoder):
