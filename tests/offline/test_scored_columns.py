@@ -186,3 +186,13 @@ def test_an_option_cannot_move_rewards_to_another_column(command):
     [row] = read_lines(Path("in"))
     row["renamed"] = row.pop("code")
     run(f"{command} in out --columns response=renamed", [row])
+
+
+def test_a_target_of_the_users_own_needs_its_column_named():
+    run(f"{SCORE} in --columns responses=code", [{"prompt": PROMPT, "code": [GOOD], "answer": "x"}])
+    [row] = read_lines(Path("in"))
+    row["advantage"] = [0.5]
+    with pytest.raises(ValueError, match="which text `advantage` belongs to"):
+        training_query(row, None, "advantage")
+    query, _ = training_query(row, {"responses": "code"}, "advantage")
+    assert query.conversations == (([USER], GOOD),)

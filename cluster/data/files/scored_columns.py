@@ -63,8 +63,12 @@ def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns 
     """Return the columns that earned the rewards in `key`, or the latest ones if it is None.
 
     The caller's `named` columns take precedence over the record.
+
+    Raises:
+        InvalidInput: `key` is the user's own column, which may or may not derive from the rewards.
     """
     record = read_record(row)
+    has_target = key is not None and row.get(key, column(row, key)) is not None
     key = normalize_name(key) if key else next(iter(record), "")
     key = key.removeprefix("transformed_").removeprefix("other_")
     found = dict(named or {})
@@ -73,6 +77,12 @@ def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns 
         replaced |= _RESPONSES
     if any(found.get(name) for name in _RESPONSES):
         replaced |= {"chosen", "rejected"}
+    scored = [entry[name] for entry in record.values() for name in _RESPONSES & entry.keys()]
+    if scored and has_target and key not in _KEYS and replaced.isdisjoint(_RESPONSES):
+        raise InvalidInput(
+            f"the row's rewards belong to `{scored[0]}`, but it does not say which text `{key}` "
+            "belongs to; name that column with --columns response=NAME or responses=NAME"
+        )
     for name, source in record.get(key, {}).items():
         if source and source not in row:  # An export may have changed the letter case.
             source = next((k for k in row if normalize_name(k) == normalize_name(source)), source)
