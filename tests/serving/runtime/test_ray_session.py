@@ -118,11 +118,12 @@ task = ray.remote(runtime_env={"env_vars": {"A": "set by an agent"}})(lambda: os
 print(ray.get(task.remote()))
 client = httpx.Client(transport=httpx.HTTPTransport(retries=10), trust_env=False, timeout=120)
 [node] = ray.nodes()
-client.get(url := f"http://127.0.0.1:{node['MetricsExportPort']}").raise_for_status()
+token = {"Authorization": "Bearer " + (pathlib.Path.home() / ".ray/auth_token").read_text().strip()}
+client.get(url := f"http://127.0.0.1:{node['MetricsExportPort']}", headers=token).raise_for_status()
 @ray.remote(runtime_env={"env_vars": {"A": "a process that starts after the agents"}})
 def report():
     gauge = Gauge("late_worker")
-    while "ray_late_worker" not in httpx.get(url, trust_env=False, timeout=120).text:
+    while "ray_late_worker" not in httpx.get(url, headers=token, trust_env=False, timeout=120).text:
         gauge.set(1)
         time.sleep(0.5)
 ray.get(report.remote(), timeout=300)
