@@ -9,6 +9,7 @@ import { runView } from "./run.js";
 /** @typedef {import("./run.js").Samples} Samples */
 
 const report = JSON.parse(byId("report").textContent);
+const rows = report.samples.map((/** @type {any} */ { separated, ...row }) => ({ ...row, responses: separated ?? row.responses }));
 const samples = el("div", { id: "samples" });
 /** @type {Samples[]} */
 let allSteps = [];
@@ -22,7 +23,7 @@ const view = runView((step) => {
 
 /** @param {Samples[]} steps */
 function showSamples(steps) {
-  const table = tableOf(report.samples.filter((/** @type {any} */ row) => {
+  const table = tableOf(rows.filter((/** @type {any} */ row) => {
     const number = stepOf(row)?.number ?? NaN;
     return steps.some(({ recording, first, last }) => recording === row.run && first <= number && number <= last);
   }));

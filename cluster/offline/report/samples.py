@@ -130,7 +130,9 @@ def _shorten_group(row: Row) -> Row:
         if key in row:
             group[key] = [row[key][i] for i in kept]
     if "prompt" in group:  # Otherwise a text is a whole conversation.
-        group["responses"] = [_separate_reasoning(each) for each in group["responses"]]
+        separated = [_separate_reasoning(each) for each in group["responses"]]
+        if separated != group["responses"]:
+            group["separated"] = separated
     renamed = {f"responses[{old}]": f"responses[{new}]" for new, old in enumerate(kept)}
     group["reward_errors"] = [
         error | {"item": renamed[item]}
