@@ -13,6 +13,7 @@ from support.serve_command import run
 ROOT = Path(__file__).resolve().parents[1]
 SCRIPTS = (
     "test-slurm",
+    "test-machines",
     "setup",
     "test",
     "test-oldest",
@@ -30,7 +31,17 @@ WORKFLOW = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
 ON_GITHUB = " ".join(WORKFLOW["jobs"]["check"]["strategy"]["matrix"]["stages"]).split()
 RELEASE = {
     f"release-{name}": "passed"
-    for name in ("trainers", "previous", "upgrade", "futures", "slurm", "newest", "gpu", "flash")
+    for name in (
+        "trainers",
+        "previous",
+        "upgrade",
+        "futures",
+        "slurm",
+        "machines",
+        "newest",
+        "gpu",
+        "flash",
+    )
 }
 
 
