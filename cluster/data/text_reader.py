@@ -33,6 +33,8 @@ CACHED_PROMPTS = 64
 MAX_HEADER_PIECES = 6
 _HEADER_PIECE = re.compile(r"<[^<>]{1,40}>|\w{1,20}|\s{1,4}|:")
 _ROLES = ("system", "user", "assistant")
+_SMOLLM3_HEADER = "<|im_start|>system\n## Metadata\n\nKnowledge Cutoff Date: "
+"""SmolLM3 has Qwen's markers, but leaves this turn open."""
 SET_POLICY = "set `policy` to the policy's Hub name or folder (engine.policy in a service)"
 
 
@@ -233,6 +235,8 @@ def _warn_about_unread_text() -> None:
 
 def _has_only_own(own: TemplateParser, text: str) -> bool:
     """Return whether the markers of a text that cannot be parsed are all the reward model's."""
+    if _SMOLLM3_HEADER in text and not own.writes("Reasoning Mode: "):
+        return False
     if marker := frames.find_template_marker(text):
         return all(map(own.writes, {marker, *frames.list_markers(text)}))
     token = frames.first_token(text) or ""

@@ -314,6 +314,8 @@ _LLAMA2_SYSTEM = re.compile(r"<<SYS>>\n(.*?)\n<</SYS>>\n\n", re.DOTALL)
 _TOOL_DEFINITIONS = re.compile(
     r"# Tools\n\n(?:You may call|You have access|## functions)|functions:\n\n<tools>\n"
     r"|List of tools: [\[<]|<functions>\[|<\|tool>declaration:|\AEnvironment: ipython\n"
+    r"|</tools>\n\nTool usage guidelines:\n- You may call zero or more functions"  # MiniCPM5
+    r'|(?:\A|\n)<tools>\n(?:\{"name": .*\n)+</tools>\Z'  # LFM3
 )
 """Matches the system text with which well-known templates introduce tool definitions."""
 _AWAITS_RESPONSE = re.compile(rf"(?:{_MARK.pattern})\s*+(?i:assistant|model)?:?\s*+\Z")
