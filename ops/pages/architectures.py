@@ -302,6 +302,7 @@ def measure(name: str) -> tuple[str, ...]:
     cells.append("" if not cached else "yes" if all(cached) else "no")
     # Drop third-party exception text, which changes between versions.
     why = re.sub(" fails: .*", " fails", why)
+    why = re.sub(r"^cannot load .*?\): ", "", why)  # The row names the model.
     return (*cells, why)
 
 
@@ -315,9 +316,7 @@ def table(title: str, group: dict[str, Variant]) -> str:
     names_by_result: dict[tuple[str, ...], list[str]] = {}
     for name in group:
         print(name, file=sys.stderr)
-        *cells, why = measure(name)
-        why = re.sub(r"^cannot load .*?\): ", "", why)  # The row names the model.
-        names_by_result.setdefault((*cells, why), []).append(name)
+        names_by_result.setdefault(measure(name), []).append(name)
     lines = [f"### {title}", "", table_line(TITLES), table_line(["---"] * len(TITLES))]
     for result, names in names_by_result.items():
         lines.append(table_line([", ".join(names), *result]))
