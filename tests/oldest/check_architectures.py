@@ -12,7 +12,9 @@ from cluster.errors import ModelRefused
 
 SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "pages" / "architectures.py")
 ROWS = [line.split(" | ") for line in SCRIPT["PAGE"].read_text().splitlines()]
-DOCUMENTED = {row[0].removeprefix("| "): row[1] for row in ROWS if len(row) > 1}
+DOCUMENTED = {
+    name: row[1] for row in ROWS if len(row) > 1 for name in row[0].removeprefix("| ").split(", ")
+}
 """How each variant is scored in float32 on the newest Transformers."""
 VARIANTS = {name: v for name, v in SCRIPT["VARIANTS"].items() if hasattr(transformers, v[0])}
 del VARIANTS["qwen3_5_with_vision"]  # This Transformers cannot build its classifier.
