@@ -210,7 +210,8 @@ class _Lane:
         self._requests.add(request)
         request.add_done_callback(partial(self._end_request, is_partial))
         self._recent.append((time.monotonic(), calls))
-        self._n_partial += is_partial
+        if is_partial:
+            self._n_partial += 1
         self._n_replaceable = 0
         self._sent_at = time.monotonic()
 
@@ -223,8 +224,9 @@ class _Lane:
 
     def _end_request(self, is_partial: bool, request: asyncio.Task[None]) -> None:
         self._requests.remove(request)
-        self._n_partial -= is_partial
-        self._n_replaceable += is_partial
+        if is_partial:
+            self._n_partial -= 1
+            self._n_replaceable += 1
         if self._held:
             self._schedule(0.0)
 

@@ -78,7 +78,8 @@ class HttpTransport:
         self._address = address
         self.url = self._address.url
         self._request_options = _make_request_options(self._address)
-        self._retry_timeout_s, self._pause = patience_s, pause
+        self._retry_timeout_s = patience_s
+        self._pause = pause
         self._session: aiohttp.ClientSession | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._in_flight: set[asyncio.Transport] = set()
