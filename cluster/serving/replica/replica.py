@@ -26,6 +26,7 @@ from cluster.serving.control.sleeping import ReplicaSyncState
 from cluster.serving.protocol import BatchResult, Loading, ServedModel, from_bytes, to_bytes
 from cluster.serving.replica.backends import Backend, BackendFactory
 from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
+from cluster.serving.replica.file_revisions import DeployedFiles
 from cluster.serving.replica.footprint import Footprint, summarize
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.replica.lock import DeviceWorker
@@ -69,13 +70,16 @@ class Replica:
         self._gpus: SelectedGpus | None = None
         self._device = DeviceWorker()
         self._coordinator = ReplicaCoordinator(_get_app_name())
+        self._version = (serve.get_replica_context().code_version or "") if _get_app_name() else ""
+        files = None
+        if shared_gpus and self._version:
+            files = DeployedFiles(_get_app_name(), self._version)
         self._weights = WeightManager(
-            engine, make_backend, self._device, self._coordinator, self._report_rejection
+            engine, make_backend, self._device, self._coordinator, self._report_rejection, files
         )
         self._synchronizing = CachedCall(self._weights.synchronize, 0.0)
         self._recording = CachedCall(self._record_served, 0.0)
         self._user_config: Mapping[str, Any] | None = None
-        self._version = (serve.get_replica_context().code_version or "") if _get_app_name() else ""
         self._may_have_missed_calls = False
         self._watchdog: Watchdog | None = None
         self._sink = RaySink() if _is_inside_serve() else None

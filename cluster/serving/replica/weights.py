@@ -32,7 +32,7 @@ from cluster.serving.replica.backends import (
     needs_all_tensors,
 )
 from cluster.serving.replica.coordinator import Fetch, ReplicaCoordinator
-from cluster.serving.replica.file_revisions import FileRevisions
+from cluster.serving.replica.file_revisions import DeployedFiles, FileRevisions
 from cluster.serving.replica.loaded import LoadedWeights, apply_weights_config, require_memory
 from cluster.serving.replica.lock import DeviceWorker
 
@@ -90,6 +90,7 @@ class DownloadedModel(NamedTuple):
 
     engine: EngineConfig
     drop_old_first: bool = False
+    deployed_as: WeightsConfig | None = None
 
 
 class WeightManager:
@@ -108,6 +109,7 @@ class WeightManager:
         device: DeviceWorker,
         coordinator: ReplicaCoordinator,
         report_rejection: Callable[[bool], None],
+        deployed_files: DeployedFiles | None = None,
     ) -> None:
         self.state = WeightState.EMPTY
         self.loaded: LoadedWeights | None = None
@@ -118,6 +120,7 @@ class WeightManager:
         self._device = device
         self._coordinator = coordinator
         self._report_rejection = report_rejection
+        self._deployed_files = deployed_files
         self._transition = asyncio.Lock()
         self._sleep = Sleep()
         self._last_good: DownloadedModel | None = None
@@ -246,7 +249,7 @@ class WeightManager:
         if self._fetch is not None:
             engine = await asyncio.to_thread(self._coordinator.fetch_pinned, engine, self._fetch)
         is_limited = bool(engine.max_memory_gib) and engine.device != "cpu"
-        return DownloadedModel(engine, weights.drop_old_first or is_limited)
+        return DownloadedModel(engine, weights.drop_old_first or is_limited, weights)
 
     async def _change_in_background(self, download: asyncio.Task[DownloadedModel]) -> None:
         try:
@@ -282,7 +285,9 @@ class WeightManager:
         if self.state is WeightState.ASLEEP:
             self._load_on_wake = target
             await self._coordinator.clear_cached_results()
-        elif not await self._is_loaded(target):
+        elif await self._is_loaded(target):
+            await self._record_loaded(target)
+        else:
             async with self._device.acquire_exclusive():
                 self._set_state(WeightState.LOADING)
             try:
@@ -292,13 +297,16 @@ class WeightManager:
 
     async def _load_or_restore(self, target: DownloadedModel) -> None:
         """Load a model. If that fails after a memory limit has displaced the old one, reload it."""
+        old_files = None
+        if self.loaded and self.loaded.engine.model != target.engine.model:
+            old_files = FileRevisions.of(self.loaded)
         try:
             return await self._load(target)
         except Exception as error:
             if self.loaded or self._last_good is None or not target.engine.max_memory_gib:
                 raise
             failure = _drop_tracebacks(error)
-        await self._load(self._last_good)
+        await self._load(self._last_good, old_files)
         raise failure
 
     async def _is_loaded(self, target: DownloadedModel) -> bool:
@@ -307,6 +315,8 @@ class WeightManager:
         return not await asyncio.to_thread(self.loaded.find_changed_files)
 
     async def _load(self, target: DownloadedModel, expected: FileRevisions | None = None) -> None:
+        if self._deployed_files and self._last_good is None:
+            expected = await asyncio.to_thread(self._deployed_files.read, target.deployed_as)
         old_load_id = None if self.loaded is None else self.loaded.load_id
         self.loaded = loaded = await self._device.run(self._build_checked, target, expected)
         if old_load_id is not None and isinstance(loaded.backend, SupportsCacheSizing):
@@ -316,8 +326,15 @@ class WeightManager:
             self._first_announcement = asyncio.create_task(announcement)
         else:
             await announcement
-        self._last_good = target._replace(engine=loaded.engine)
+        await self._record_loaded(target)
         logger.info("Serving %s at revision %s.", target.engine.model, loaded.get_source().revision)
+
+    async def _record_loaded(self, target: DownloadedModel) -> None:
+        """Remember what to reload after a failed change, after sleep, or after a restart."""
+        assert self.loaded is not None
+        self._last_good = target._replace(engine=self.loaded.engine)
+        if self._deployed_files:
+            await asyncio.to_thread(self._deployed_files.write, target.deployed_as, self.loaded)
 
     def _build_checked(
         self, target: DownloadedModel, expected: FileRevisions | None
@@ -328,7 +345,7 @@ class WeightManager:
         expected.require_same_files()
         loaded = self._build_within_limit(target)
         try:
-            expected.require_same_files()  # A load can wait minutes for its turn.
+            expected.require_same_files(loaded)  # A load can wait minutes for its turn.
         except Exception:
             if isinstance(loaded.backend, SupportsSleep):
                 loaded.backend.sleep(False)
@@ -441,13 +458,14 @@ class WeightManager:
                 self._set_state(WeightState.ASLEEP)
                 self._sleep = sleep
                 await self._device.run(self._release_device, sleep.level == 1)
+            if self._deployed_files and sleep.level == 2:
+                await asyncio.to_thread(self._deployed_files.clear)
         self._sleep = sleep
 
     def _release_device(self, keep_on_host: bool) -> None:
         self._wake_with = None
         if keep_on_host and self.loaded is not None:
-            adapters = self.loaded.backend.info.adapters
-            self._wake_with = FileRevisions(self.loaded.engine, self.loaded.checkpoint, adapters)
+            self._wake_with = FileRevisions.of(self.loaded)
         if self.loaded is not None and isinstance(self.loaded.backend, SupportsSleep):
             keep_on_host &= getattr(self.loaded.backend, "can_offload", True)
             try:
@@ -488,7 +506,9 @@ class WeightManager:
             await self._require_room()
         if (target := self._load_on_wake) is not None:
             try:
-                if not await self._is_loaded(target):
+                if await self._is_loaded(target):
+                    await self._record_loaded(target)
+                else:
                     await self._load(target)
                 self._set_load_error(None)
             except Exception as error:
