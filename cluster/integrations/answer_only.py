@@ -69,7 +69,11 @@ def needs_reasoning_tags(service: HookService) -> bool:
     answer_only = fetch_answer_only(service)
     if answer_only is None:
         cause = "the service has not said whether it has that setting"
-        warn_about_reasoning(cause, "upgrade the service, or check `reward-cluster status`")
+        remedy = (
+            "start the trainer once `reward-cluster status` shows that every model is ready, and "
+            "upgrade the service if it is older than 0.8.0"
+        )
+        warn_about_reasoning(cause, remedy)
     return bool(answer_only)
 
 
