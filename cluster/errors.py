@@ -62,6 +62,8 @@ class RewardError(Exception):
             result of each of its component rewards, by name.
         unrouted: Names of the component rewards that do not apply to this sample and were skipped.
             `total.routes` and `when` select which ones apply, and a function may return None.
+        limit_was_met: Whether the sample exceeded a limit of length or time that other samples of
+            its job have met. Such an error never opens a `CircuitBreaker`.
     """
 
     code: ClassVar[str] = "internal"
@@ -70,6 +72,7 @@ class RewardError(Exception):
     components: Mapping[str, Component] = MappingProxyType({})
     sample_fault: bool = False
     unrouted: tuple[str, ...] = ()
+    limit_was_met: bool = False
 
     def __init__(self, message: str, item: int | None = None) -> None:
         super().__init__(message, item)
@@ -95,6 +98,8 @@ class RewardError(Exception):
 
     def _copy_details(self, other: RewardError) -> Self:
         self.sample_fault, self.unrouted = other.sample_fault, other.unrouted
+        if other.limit_was_met:
+            self.limit_was_met = True
         return self.made_of(other.components)
 
     def made_of(self, components: Mapping[str, Component]) -> Self:

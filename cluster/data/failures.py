@@ -48,7 +48,7 @@ TIMED_OUT = "the rule or function returned no result within"
 LONE_MEMBER = "every other response of the group failed"
 
 
-def _comes_with_length(error: RewardError) -> bool:
+def comes_with_length(error: RewardError) -> bool:
     """Return whether `error` is typical of the longest responses, which arrive together."""
     if not error.sample_fault:
         return False
@@ -63,7 +63,8 @@ class CircuitBreaker:
     Samples are still scored, so the breaker closes again when they succeed. It is thread-safe, and
     a pickled copy starts without history.
 
-    Overlong samples and timeouts that a sample caused count only until any sample has succeeded.
+    Overlong samples and timeouts that a sample caused count only until any sample has succeeded,
+    here or elsewhere in their job.
 
     Args:
         max_failure_rate: The breaker opens above this rate, so 1 disables it. Defaults to
@@ -109,8 +110,9 @@ class CircuitBreaker:
         overlong = []
         failures = {}
         for i, error in outcomes.items():
-            if error and _comes_with_length(error):
-                overlong.append(i)
+            if error and comes_with_length(error):
+                if not error.limit_was_met:
+                    overlong.append(i)
             elif not error or UNFINISHED_REASONING not in error.message:
                 failures[i] = error is not None
         reason = self.record(list(failures.values()))

@@ -166,7 +166,11 @@ def _select_reward(result: Score | RewardError, name: str | None) -> float | Rew
             f"the service returned no reward {name!r}; {available}. Check the component name"
         )
     value = component.substitute if component.value is None else component.value
-    return component_error(component) if value is None else value
+    if value is not None:
+        return value
+    error = component_error(component)
+    error.limit_was_met = isinstance(result, RewardError) and result.limit_was_met
+    return error
 
 
 T = TypeVar("T")

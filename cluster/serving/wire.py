@@ -139,6 +139,8 @@ def result_to_record(result: ScoreResult) -> Record:
     else:
         error = {"code": result.code, "message": result.message}
         record = {"error": error | {"sample_fault": result.sample_fault}}
+        if result.limit_was_met:
+            record["error"]["limit_was_met"] = True
     record["components"] = {name: asdict(one) for name, one in result.components.items()}
     record["unrouted"] = result.unrouted
     return record
@@ -193,7 +195,10 @@ def error_from_record(record: Mapping[str, Any]) -> RewardError:
         record.get("code", RewardError.code),
         record.get("message", "the service returned an error without a message"),
     )
-    return error_of(str(code), str(message), record.get("sample_fault"))
+    error = error_of(str(code), str(message), record.get("sample_fault"))
+    if record.get("limit_was_met"):
+        error.limit_was_met = True
+    return error
 
 
 def model_from_record(record: Mapping[str, Any]) -> ModelInfo:

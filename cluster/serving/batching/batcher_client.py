@@ -147,6 +147,11 @@ class BatcherClient:
         repeated, is_recording = await self._call_statistics_host("claim", to_bytes(sample_ids))
         return repeated, is_recording
 
+    async def fetch_scored_rewards(self, job: str) -> set[str]:
+        """Return the names of the rewards that have scored a sample of `job`, without retries."""
+        names: set[str] = await self._call_statistics_host("scored_rewards", to_bytes(job))
+        return names
+
     async def _call_statistics_host(self, method: str, message: bytes) -> Any:
         """All processes choose the same batcher, so that one sees every step whole."""
         async with self._handle.open_call() as batcher:

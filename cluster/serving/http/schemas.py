@@ -407,6 +407,13 @@ class ErrorDetail(BaseModel):
         Field(description="The index of the failed item, or null if the whole request failed."),
     ]
     sample_fault: SampleFault = None
+    limit_was_met: Annotated[
+        bool | None,
+        Field(
+            description="True if the sample exceeded a limit of length or time that other samples "
+            "of its job have met."
+        ),
+    ] = None
 
 
 class Failed(ResultPosition):

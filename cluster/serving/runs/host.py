@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Protocol
 
 from ray import serve
@@ -25,6 +25,8 @@ from cluster.serving.runs.views import get_current_health, list_recent_steps
 from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.release import record_release
+
+MAX_JOBS = 1024
 
 
 class RewardMetrics(Protocol):
@@ -46,6 +48,8 @@ class StatisticsHost:
         self._metrics = metrics
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._runs = RunMonitor(recording, store or _GcsStore())
+        # The saved history cannot tell, because it outlasts a change of the limits.
+        self._get_scored_names: Callable[[str], set[str]] = lru_cache(MAX_JOBS)(lambda _: set())
 
     def __del__(self) -> None:
         """Save the latest steps. Serve calls this when it stops the process."""
@@ -69,7 +73,11 @@ class StatisticsHost:
         update = from_bytes(report)
         if not isinstance(update, StatsReport):  # The first releases send only sums by step.
             update = StatsReport({"": update})
-        await self._runs.add(update.list_steps(), update.sent_at)
+        steps = update.list_steps()
+        for step in steps:
+            if step.moments:
+                self._get_scored_names(step.job).update(step.moments.names)
+        await self._runs.add(steps, update.sent_at)
         self._outcomes += update.outcomes
         for (name, outcome), count in update.outcomes.items():
             if outcome == "substituted":
@@ -77,6 +85,10 @@ class StatisticsHost:
         if latest := get_current_health(list_recent_steps(self._runs.jobs, 1)).latest():
             self._metrics.record_reward_health(moments.report(latest[max(latest)]))
         return self._runs.is_recording
+
+    async def scored_rewards(self, job: bytes) -> set[str]:
+        """Return the rewards with a value in any report about the job with this pickled name."""
+        return self._get_scored_names(from_bytes(job))
 
     async def reward_stats(self) -> RewardStats:
         """Return the latest steps of recent jobs, and the outcomes that this process was told."""

@@ -17,6 +17,7 @@ from cluster.data.calls_in_flight import track_call
 from cluster.data.failures import CircuitBreaker
 from cluster.data.transforms import add_transformed_rewards, parse_transforms
 from cluster.errors import DeadlineExceeded, InvalidInput, RevisionChanged, RewardError
+from cluster.rewards.effect import TOTAL
 from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan, check_reward_selection
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.batching.waits import MODEL, waits
@@ -30,6 +31,11 @@ from cluster.serving.scoring.composite_call import CompositeCall
 from cluster.serving.scoring.reading import SampleReader
 from cluster.serving.scoring.rescoring import RescoreBackoff
 from cluster.serving.scoring.rewards_client import PLAN_CHANGED_MESSAGE
+from cluster.serving.scoring.scored_rewards import (
+    ScoredRewards,
+    list_component_outcomes,
+    list_model_outcomes,
+)
 from cluster.serving.scoring.scoring import (
     WEIGHTS_CHANGED_MESSAGE,
     ConversationScorer,
@@ -79,6 +85,7 @@ class CompositeScorer:
             lambda: self.encoder.answer_only,
         )
         self._get_breaker = lru_cache(MAX_BREAKERS)(_make_breaker)
+        self._get_scored = lru_cache(MAX_BREAKERS)(self._make_scored)
 
     @property
     def encoder(self) -> ServedEncoder:
@@ -159,10 +166,12 @@ class CompositeScorer:
                     indices = [i for each in finished for i in each]
                     results = [result for each in finished for result in each.values()]
                     n_pending -= len(part)
+                    scored = await self._update_scored(plan, call, indices, results, options)
                     if not n_pending:
                         end_call()
                     if plan and call:
-                        results = self._compute_totals(plan, call, indices, options)
+                        results = self._compute_totals(plan, call, indices, options, scored)
+                    results = scored.mark(results, _name_model_reward(plan, options))
                     has_changed = await self._has_plan_changed(plan, results, options)
                     final = dict(zip(indices, results, strict=True))
                     for each in finished:
@@ -200,7 +209,9 @@ class CompositeScorer:
         model_options = _make_model_options(plan, options)
         if plan is None or call is None:
             with track_call():
-                return await self._model.score(n, samples.feed(), model_options)
+                results = await self._model.score(n, samples.feed(), model_options)
+                scored = await self._update_scored(plan, call, range(n), results, options)
+            return scored.mark(results, _name_model_reward(plan, options))
         names = plan.non_base_names
         backoff = RescoreBackoff(options.deadline)
         with closing(call), track_call() as end_call:
@@ -225,8 +236,10 @@ class CompositeScorer:
                 # Rules and external judges depend on the reading, but not on the weights.
                 models = frozenset([*plan.extra_models, *plan.hosted_judges])
                 names = plan.non_base_names if is_reread or is_edited else models
+            scored = await self._update_scored(plan, call, range(n), results, options)
             end_call()
-            return self._compute_totals(plan, call, range(n), options)
+            results = self._compute_totals(plan, call, range(n), options, scored)
+            return scored.mark(results, _name_model_reward(plan, options))
 
     def _start_call(self, plan: RewardPlan | None, options: CallOptions) -> CompositeCall | None:
         """Return the object that collects the components of one scoring call's composite reward.
@@ -253,13 +266,40 @@ class CompositeScorer:
             )
         return None
 
+    def _make_scored(self, plan_id: str, job: str) -> ScoredRewards:
+        return ScoredRewards(lambda: self._batcher.fetch_scored_rewards(job))
+
+    async def _update_scored(
+        self,
+        plan: RewardPlan | None,
+        call: CompositeCall | None,
+        indices: Sequence[int],
+        model_results: Sequence[ScoreResult],
+        options: CallOptions,
+    ) -> ScoredRewards:
+        """Return the rewards that have scored for the call's job, including these samples."""
+        scored = self._get_scored(_get_plan_id(plan), options.position.job)
+        if not _counts_in_statistics(options):
+            return scored
+        outcomes = list_model_outcomes(model_results, _name_model_reward(plan, options))
+        if call:
+            outcomes += list_component_outcomes(call.list_components(indices))
+        await scored.update(outcomes, options.deadline)
+        return scored
+
     def _compute_totals(
-        self, plan: RewardPlan, call: CompositeCall, indices: Sequence[int], options: CallOptions
+        self,
+        plan: RewardPlan,
+        call: CompositeCall,
+        indices: Sequence[int],
+        options: CallOptions,
+        scored: ScoredRewards,
     ) -> list[ScoreResult]:
         scope = plan.id, options.position.job
         call.apply_breakers(
             indices,
             lambda name: self._get_breaker(scope, name, plan.rewards[name].max_failure_rate),
+            scored.names,
         )
         return call.compute_results(indices)
 
@@ -318,6 +358,12 @@ def _make_breaker(scope: tuple[str, str], name: str, max_failure_rate: float) ->
     gets a separate breaker.
     """
     return CircuitBreaker(max_failure_rate, f"rewards.{name}.max_failure_rate")
+
+
+def _name_model_reward(plan: RewardPlan | None, options: CallOptions) -> str:
+    """Return the name under which the statistics list the rewards of the call's model."""
+    names = plan.primary_names if plan else ()
+    return options.adapter or min(names, default=TOTAL)
 
 
 def _is_mixed(call: CompositeCall | None, model_results: Mapping[int, ScoreResult]) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any
@@ -224,20 +224,30 @@ class CompositeCall:
             ):
                 sample.base = error
 
+    def list_components(self, indices: Iterable[int]) -> list[dict[str, Component]]:
+        """Return the components that `collect` has gathered for each sample."""
+        return [self._samples[i].components for i in indices]
+
     def apply_breakers(
-        self, indices: Iterable[int], get_breaker: Callable[[str], CircuitBreaker]
+        self,
+        indices: Iterable[int],
+        get_breaker: Callable[[str], CircuitBreaker],
+        scored: Container[str] = (),
     ) -> None:
         """Report each component's failures to its circuit breaker.
 
         A breaker opens when too many samples fail, which suggests that the component itself is
         broken. Its failures then stay errors, and do not get the fallback reward that its
-        `if_failed` setting specifies.
+        `if_failed` setting specifies. `scored` names the rewards that have scored for this job.
         """
-        rows = [self._samples[i].components for i in indices]
+        rows = self.list_components(indices)
         for name, config in self._plan.rewards.items():
             if config.if_failed is None:
                 continue
-            refused = get_breaker(name)._find_refused(_list_outcomes(rows, name))
+            outcomes = _list_outcomes(rows, name)
+            for error in filter(None, outcomes.values()):
+                error.limit_was_met = name in scored
+            refused = get_breaker(name)._find_refused(outcomes)
             for i, reason in refused.items():
                 component = rows[i][name]
                 message = f"{component.message} ({reason})"

@@ -120,6 +120,9 @@ class Service:
     async def claim_samples(self, ids):
         return await self.stats.claim(to_bytes(ids))
 
+    async def fetch_scored_rewards(self, job):
+        return await self.stats.scored_rewards(to_bytes(job))
+
     async def fetch_reward_plan(self, deadline):
         self.plan_id = self.deployed.id if self.deployed else ""
         return self.deployed

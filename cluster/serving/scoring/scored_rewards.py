@@ -1,0 +1,91 @@
+"""Knows which rewards have scored a job's samples, also before this process started.
+
+A circuit breaker tolerates any number of overlong samples once one sample has met the limit. A new
+process may see only the end of a step, so it asks the batcher, and its errors tell its clients.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+
+from cluster.data.failures import comes_with_length, component_error
+from cluster.errors import DeadlineExceeded, RewardError
+from cluster.serving.calls import ScoreResult
+from cluster.serving.deadline import await_by_deadline
+from cluster.serving.runtime.cached_call import CachedCall
+from cluster.types import Component
+
+logger = logging.getLogger("ray.serve.reward_cluster")
+
+ASK_INTERVAL_S = 1.0
+ASK_TIMEOUT_S = 10.0
+
+Outcome = tuple[str, RewardError | None]
+"""The name of a reward, and its error for one sample, if any."""
+
+
+class ScoredRewards:
+    """The rewards that have scored at least one sample of a job.
+
+    Args:
+        fetch: Returns the names of those that any process has reported to the batcher.
+    """
+
+    def __init__(self, fetch: Callable[[], Awaitable[set[str]]]) -> None:
+        self.names: set[str] = set()
+        self._asking = CachedCall(partial(self._ask, fetch), ASK_INTERVAL_S)
+
+    async def update(self, outcomes: Iterable[Outcome], deadline: float | None) -> None:
+        """Note the successes, and ask about any other reward whose limit a sample exceeds."""
+        exceeded = set()
+        for name, error in outcomes:
+            if error is None:
+                self.names.add(name)
+            elif comes_with_length(error):
+                exceeded.add(name)
+        if exceeded - self.names:
+            with suppress(DeadlineExceeded):
+                await await_by_deadline(self._asking.get(), deadline)
+
+    def mark(self, results: Iterable[ScoreResult], name: str) -> list[ScoreResult]:
+        """Set `limit_was_met` where it holds. `name` applies to a result without components."""
+        return [self._mark(result, name) for result in results]
+
+    def _mark(self, result: ScoreResult, name: str) -> ScoreResult:
+        if not isinstance(result, RewardError) or not comes_with_length(result):
+            return result
+        failed = {
+            part
+            for part, component in result.components.items()
+            if component.value is None and component.substitute is None
+        }
+        if not self.names.issuperset(failed or {name}):
+            return result
+        marked = copy.copy(result)
+        marked.limit_was_met = True
+        return marked
+
+    async def _ask(self, fetch: Callable[[], Awaitable[set[str]]]) -> None:
+        try:
+            reported = await await_by_deadline(fetch(), time.monotonic() + ASK_TIMEOUT_S)
+        except Exception as error:  # The batcher is restarting, or runs 0.7.0 or earlier.
+            logger.debug("Cannot ask the batcher which rewards have scored samples: %s", error)
+        else:
+            self.names.update(reported)
+
+
+def list_component_outcomes(rows: Iterable[Mapping[str, Component]]) -> list[Outcome]:
+    return [
+        (name, component_error(component) if component.code else None)
+        for row in rows
+        for name, component in row.items()
+    ]
+
+
+def list_model_outcomes(results: Iterable[ScoreResult], name: str) -> list[Outcome]:
+    return [(name, result if isinstance(result, RewardError) else None) for result in results]
