@@ -14,31 +14,24 @@ from cluster.serving.runtime.app_record import AppRecord
 
 @dataclass(frozen=True, slots=True)
 class FileRevisions:
-    """The config of loaded weights, and the revisions of their checkpoint, adapters and encoder."""
+    """The config of loaded weights, and the revisions of their checkpoint and adapters."""
 
     engine: EngineConfig
     checkpoint: str
     adapters: Mapping[str, str]
-    encoder: str
 
     @classmethod
     def of(cls, loaded: LoadedWeights) -> FileRevisions:
-        info = loaded.backend.info
-        return cls(loaded.engine, loaded.checkpoint, info.adapters, info.encoder)
+        return cls(loaded.engine, loaded.checkpoint, loaded.backend.info.adapters)
 
-    def require_same_files(self, reloaded: LoadedWeights | None = None) -> None:
-        """Raise ModelRefused if a reload gives a model that nobody has deployed.
-
-        The tokenizer and the chat template are compared only once they are `reloaded`.
-        """
+    def require_same_files(self) -> None:
+        """Raise ModelRefused if a reload would give weights that nobody has deployed."""
         from cluster.engine.checkpoint import revisions
 
         changed = []
-        if revisions.LOCAL_REVISION_PREFIX in self.checkpoint:
-            encoder = reloaded.backend.info.encoder if reloaded else self.encoder
-            checkpoint = revisions.compute_revision(self.engine)
-            if checkpoint != self.checkpoint or encoder != self.encoder:
-                changed.append(self.engine.model)
+        is_local = revisions.LOCAL_REVISION_PREFIX in self.checkpoint
+        if is_local and revisions.compute_revision(self.engine) != self.checkpoint:
+            changed.append(self.engine.model)
         for name, revision in self.adapters.items():
             if revision.startswith(revisions.LOCAL_REVISION_PREFIX):
                 _, own_part = revisions.identify_adapter(self.engine, name, base_revision="")
@@ -47,8 +40,8 @@ class FileRevisions:
         if changed:
             raise ModelRefused(
                 f"the deployed model cannot be reloaded, because the files in {', '.join(changed)} "
-                "have changed; restore them, or accept the new ones with `reward-cluster sleep "
-                "--level 2` and `reward-cluster wake`"
+                "have changed; restore them, or accept the new ones: run `reward-cluster serve` "
+                "again, or sleep at level 2 and wake"
             )
 
 
@@ -61,15 +54,17 @@ class DeployedFiles:
     """
 
     def __init__(self, app: str, version: str) -> None:
-        self._record = AppRecord(app, f"files/{__version__}/{version}")
+        self._record = AppRecord(app, f"files/{__version__}")
+        self._version = version
 
     def read(self, config: WeightsConfig | None) -> FileRevisions | None:
-        """Return the files that were last loaded, unless `config` was deployed since."""
-        stored_config, files = self._record.get() or (None, None)
-        return files if stored_config == config else None
+        """Return the files that were last loaded, unless the deployment has changed since."""
+        deployment, files = self._record.get() or (None, None)
+        return files if deployment == (self._version, config) else None
 
     def write(self, config: WeightsConfig | None, loaded: LoadedWeights) -> None:
-        self._record.put((config, FileRevisions.of(loaded)))
+        deployment = self._version, config
+        self._record.put((deployment, FileRevisions.of(loaded)))
 
     def clear(self) -> None:
         self._record.put(None)

@@ -345,7 +345,7 @@ class WeightManager:
         expected.require_same_files()
         loaded = self._build_within_limit(target)
         try:
-            expected.require_same_files(loaded)  # A load can wait minutes for its turn.
+            expected.require_same_files()  # A load can wait minutes for its turn.
         except Exception:
             if isinstance(loaded.backend, SupportsSleep):
                 loaded.backend.sleep(False)

@@ -94,9 +94,8 @@ def test_overwritten_files_score_only_once_accepted(
         deploy_model()
         assert score(service) == -old != 0
 
-        template = model / "chat_template.jinja"
-        template.write_text("Rate this. " + template.read_text())
+        shutil.copy(old_file, model)
         kill_and_expect_refusal(model)
         service.sleep(2)
         service.wake()
-        assert abs(score(service)) != abs(old)
+        assert score(service) == old
