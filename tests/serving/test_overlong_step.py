@@ -6,9 +6,9 @@ import random
 import httpx
 import pytest
 from support.effects import QUALITY
-from support.serving import TEST_TIMEOUT_S, client_of, deployed, get, until
+from support.serving import TEST_TIMEOUT_S, client_of, deployed, until
 
-from cluster import HttpClient, rewards_of
+from cluster import HttpClient, RewardService, rewards_of
 from cluster.errors import TooLong
 from cluster.integrations.answer_only import fetch_answer_only
 from cluster.integrations.service import HookService
@@ -21,7 +21,8 @@ CUT_OFF = "<think>Hm"
 
 @pytest.fixture(scope="module", params=[-10, None], ids=["if_failed", "failed"])
 def url(request, ray_cluster, configure, http_port):
-    config = configure(rewards={"quality": QUALITY | {"if_failed": request.param}}, engine=ENGINE)
+    quality = QUALITY | {"weight": 1, "if_failed": request.param}
+    config = configure(rewards={"quality": quality}, engine=ENGINE)
     with deployed(config, "overlong", {}, route_prefix="/overlong"):
         yield f"http://127.0.0.1:{http_port}/overlong"
 
@@ -57,7 +58,8 @@ def score_in_two_processes(app, url, component):
         end = [("7 + 5?", OVERLONG)] * 256
         assert rewards_of(client.score(end), -10, component) == [-10] * 256
     with client_of(app) as actor:
-        assert rewards_of(get(actor.score.remote(end)), -10, component) == [-10] * 256
+        results = RewardService(client=actor).score(end)
+        assert rewards_of(results, -10, component) == [-10] * 256
     for hook in (HookService(url), HookService(app=app)):
         assert asyncio.run(send_singly(hook, [OVERLONG] * 256, component)) == [-10] * 256
 

@@ -147,9 +147,10 @@ class BatcherClient:
         repeated, is_recording = await self._call_statistics_host("claim", to_bytes(sample_ids))
         return repeated, is_recording
 
-    async def fetch_scored_rewards(self, job: str) -> set[str]:
+    async def fetch_scored_rewards(self, job: str, attempt: str) -> set[str]:
         """Return the names of the rewards that have scored a sample of `job`, without retries."""
-        names: set[str] = await self._call_statistics_host("scored_rewards", to_bytes(job))
+        launch = to_bytes((job, attempt))
+        names: set[str] = await self._call_statistics_host("scored_rewards", launch)
         return names
 
     async def _call_statistics_host(self, method: str, message: bytes) -> Any:

@@ -49,7 +49,7 @@ class StatisticsHost:
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._runs = RunMonitor(recording, store or _GcsStore())
         # The saved history cannot tell, because it outlasts a change of the limits.
-        self._get_scored_names: Callable[[str], set[str]] = lru_cache(MAX_JOBS)(lambda _: set())
+        self._get_scored_names: Callable[..., set[str]] = lru_cache(MAX_JOBS)(lambda *_: set())
 
     def __del__(self) -> None:
         """Save the latest steps. Serve calls this when it stops the process."""
@@ -76,7 +76,7 @@ class StatisticsHost:
         steps = update.list_steps()
         for step in steps:
             if step.moments:
-                self._get_scored_names(step.job).update(step.moments.names)
+                self._get_scored_names(step.job, step.attempt).update(step.moments.names)
         await self._runs.add(steps, update.sent_at)
         self._outcomes += update.outcomes
         for (name, outcome), count in update.outcomes.items():
@@ -86,9 +86,9 @@ class StatisticsHost:
             self._metrics.record_reward_health(moments.report(latest[max(latest)]))
         return self._runs.is_recording
 
-    async def scored_rewards(self, job: bytes) -> set[str]:
-        """Return the rewards with a value in any report about the job with this pickled name."""
-        return self._get_scored_names(from_bytes(job))
+    async def scored_rewards(self, launch: bytes) -> set[str]:
+        """Return the rewards with a value in any report about a pickled (job, attempt)."""
+        return self._get_scored_names(*from_bytes(launch))
 
     async def reward_stats(self) -> RewardStats:
         """Return the latest steps of recent jobs, and the outcomes that this process was told."""

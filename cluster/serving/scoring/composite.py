@@ -266,8 +266,9 @@ class CompositeScorer:
             )
         return None
 
-    def _make_scored(self, plan_id: str, job: str) -> ScoredRewards:
-        return ScoredRewards(lambda: self._batcher.fetch_scored_rewards(job))
+    def _make_scored(self, plan_id: str, job: str, attempt: str) -> ScoredRewards:
+        """Create the record of one launch of a job. `plan_id` is only part of the cache key."""
+        return ScoredRewards(lambda: self._batcher.fetch_scored_rewards(job, attempt))
 
     async def _update_scored(
         self,
@@ -278,7 +279,7 @@ class CompositeScorer:
         options: CallOptions,
     ) -> ScoredRewards:
         """Return the rewards that have scored for the call's job, including these samples."""
-        scored = self._get_scored(_get_plan_id(plan), options.position.job)
+        scored = self._get_scored(_get_plan_id(plan), options.position.job, options.attempt)
         if not _counts_in_statistics(options):
             return scored
         outcomes = list_model_outcomes(model_results, _name_model_reward(plan, options))

@@ -120,8 +120,8 @@ class Service:
     async def claim_samples(self, ids):
         return await self.stats.claim(to_bytes(ids))
 
-    async def fetch_scored_rewards(self, job):
-        return await self.stats.scored_rewards(to_bytes(job))
+    async def fetch_scored_rewards(self, *launch):
+        return await self.stats.scored_rewards(to_bytes(launch))
 
     async def fetch_reward_plan(self, deadline):
         self.plan_id = self.deployed.id if self.deployed else ""
@@ -717,3 +717,21 @@ async def test_each_merged_call_has_one_revision(service, monkeypatch, is_compos
     assert [{each.revision for each in call} for call in results] == [{"r1"}, {"r2"}, {"r2"}]
     assert [each.reward - is_composite for each in chain(*results)] == [*map(ord, "abcdef")]
     assert service.requests == [[0, 1, 2], [3, 4, 5], [0, 1]]
+
+
+@pytest.mark.parametrize("if_failed", [None, -10])
+async def test_a_met_limit_holds_for_all_processes_of_one_launch(service, if_failed):
+    async def score(n, gives, attempt):
+        chats = dict(enumerate("a" * n))
+        results = await service.score(chats, fields=[{"gives": gives}] * n, attempt=attempt)
+        return rewards_of(results, -10, "brief")
+
+    service.deploy(brief=RULE | {"if_failed": if_failed})
+    overlong = errors.TooLong("too long")
+    await score(1, 1.0, "first")
+    while not await service.fetch_scored_rewards("", "first"):
+        await sleep(0.05)
+    service.scorer = CompositeScorer(service, service)
+    assert await score(64, overlong, "first") == [-10] * 64
+    with pytest.raises(errors.TooLong, match="no substitute is used"):
+        await score(64, overlong, "second")
