@@ -128,7 +128,7 @@ __all__ = [
     "train_reward_model",
     "verify",
 ]
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 _LAZY = {
     "AsyncHttpClient": "cluster.serving.client.async_http_client",

@@ -32,7 +32,7 @@ spec:
         securityContext: {runAsNonRoot: true}
         containers:
           - name: ray-head
-            image: reward-cluster:0.7.0
+            image: reward-cluster:0.8.0
             securityContext: *restricted
             env: &env
               - {name: HF_HOME, value: /models}
@@ -70,7 +70,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.7.0
+              image: reward-cluster:0.8.0
               securityContext: *restricted
               env: *env
               volumeMounts: *mounts
@@ -93,7 +93,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.7.0
+              image: reward-cluster:0.8.0
               securityContext: *restricted
               env: *env
               volumeMounts: *mounts
@@ -115,7 +115,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.7.0
+              image: reward-cluster:0.8.0
               securityContext: *restricted
               env: *env
               volumeMounts: *mounts

@@ -99,7 +99,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-head
-              image: reward-cluster:0.7.0
+              image: reward-cluster:0.8.0
               securityContext: *restricted
               env: &env
                 - name: REWARD_CLUSTER_KEYS
@@ -151,7 +151,7 @@ spec:
             securityContext: {runAsNonRoot: true}
             containers:
               - name: ray-worker
-                image: reward-cluster:0.7.0
+                image: reward-cluster:0.8.0
                 securityContext: *restricted
                 env: *env
                 ports: [*serve]
@@ -178,7 +178,7 @@ spec:
             securityContext: {runAsNonRoot: true}
             containers:
               - name: ray-worker
-                image: reward-cluster:0.7.0
+                image: reward-cluster:0.8.0
                 securityContext: *restricted
                 env: *env
                 ports: [*serve]
