@@ -166,9 +166,9 @@ class CompositeScorer:
                     indices = [i for each in finished for i in each]
                     results = [result for each in finished for result in each.values()]
                     n_pending -= len(part)
-                    scored = await self._update_scored(plan, call, indices, results, options)
                     if not n_pending:
                         end_call()
+                    scored = await self._update_scored(plan, call, indices, results, options)
                     if plan and call:
                         results = self._compute_totals(plan, call, indices, options, scored)
                     results = scored.mark(results, _name_model_reward(plan, options))
@@ -210,7 +210,7 @@ class CompositeScorer:
         if plan is None or call is None:
             with track_call():
                 results = await self._model.score(n, samples.feed(), model_options)
-                scored = await self._update_scored(plan, call, range(n), results, options)
+            scored = await self._update_scored(plan, call, range(n), results, options)
             return scored.mark(results, _name_model_reward(plan, options))
         names = plan.non_base_names
         backoff = RescoreBackoff(options.deadline)
@@ -236,8 +236,8 @@ class CompositeScorer:
                 # Rules and external judges depend on the reading, but not on the weights.
                 models = frozenset([*plan.extra_models, *plan.hosted_judges])
                 names = plan.non_base_names if is_reread or is_edited else models
-            scored = await self._update_scored(plan, call, range(n), results, options)
             end_call()
+            scored = await self._update_scored(plan, call, range(n), results, options)
             results = self._compute_totals(plan, call, range(n), options, scored)
             return scored.mark(results, _name_model_reward(plan, options))
 

@@ -735,3 +735,15 @@ async def test_a_met_limit_holds_for_all_processes_of_one_launch(service, if_fai
     assert await score(64, overlong, "first") == [-10] * 64
     with pytest.raises(errors.TooLong, match="no substitute is used"):
         await score(64, overlong, "second")
+
+
+async def test_calls_that_wait_to_learn_of_a_met_limit_do_not_hold_the_breaker_closed(service):
+    async def score():
+        [result] = await service.score({0: "a"}, fields=[{"gives": errors.TooLong("too long")}])
+        return result
+
+    service.deploy(brief=RULE | {"if_failed": -10})
+    for _ in range(31):
+        await score()
+    results = await gather(*(score() for _ in range(64)))
+    assert all("no substitute is used" in str(result) for result in results)
