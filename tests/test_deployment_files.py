@@ -206,7 +206,8 @@ def front(request):
     with listening(front := Front()) as (host, port), ExitStack() as stack:
         env = os.environ | {"FRONT": f"{host}:{front.address[1]}", "SERVICE": f"{host}:{port}"}
         env |= {"HEADER_TIMEOUT": getattr(request, "param", "60s"), "CONNECTIONS_PER_CLIENT": "20"}
-        process = subprocess.Popen([program, "-f", OPS / "haproxy.cfg", "-db"], env=env)
+        limit = ["-n", "256"]  # These connections fit in 1,024 open files.
+        process = subprocess.Popen([program, "-f", OPS / "haproxy.cfg", "-db", *limit], env=env)
         stack.callback(stack.enter_context(process).terminate)
         until(lambda: front.status() == "200")
         front.ids.clear()
