@@ -469,9 +469,9 @@ def call_in_actor(actor: Any, function: Callable[[Any], Any]) -> Any:
     return actor.__ray_call__.remote(function)
 
 
-async def ping_actor(actor: Any) -> None:
-    """Wait for the response to a call that does nothing."""
-    await actor.__ray_ready__.remote()
+async def ping_proxy(proxy: Any) -> None:
+    """Make a round trip through an HTTP proxy's event loop, which `__ray_ready__` would bypass."""
+    await proxy.pong.remote()
 
 
 def get_plain_class(actor_class: Any) -> Any:

@@ -10,7 +10,7 @@ from typing import Any
 
 from ray.exceptions import RayError
 
-from cluster.serving.runtime.ray_private import call_in_actor, list_http_proxies, ping_actor
+from cluster.serving.runtime.ray_private import call_in_actor, list_http_proxies, ping_proxy
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
@@ -54,7 +54,7 @@ class ServeProxies:
 
 async def _ping(proxy: Any) -> None:
     with suppress(RayError):
-        await ping_actor(proxy)
+        await ping_proxy(proxy)
 
 
 def make_limit_raiser() -> Callable[..., None]:

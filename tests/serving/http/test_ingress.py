@@ -6,6 +6,7 @@ import json
 import re
 import selectors
 import socket
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -20,6 +21,8 @@ from support.serving import TEST_TIMEOUT_S, sequences, until
 from cluster import HttpClient, Score
 from cluster.integrations.service import HookService
 from cluster.serving.replica.backends import fake_reward
+from cluster.serving.runtime.ray_private import call_in_actor, list_http_proxies
+from cluster.serving.runtime.serve_proxies import ServeProxies
 from cluster.serving.status.snapshots import throughput
 from cluster.serving.status.status import snapshot
 from cluster.serving.telemetry.metric_definitions import ALL, RETRIES
@@ -197,6 +200,29 @@ def test_eleven_hundred_stalled_uploads_do_not_block_other_clients(client):
         first, _ = readable.select(0)[0]
         assert first.fileobj.recv(12) == b"HTTP/1.1 408"
     assert post(client, [[5, 2]]).status_code == 200
+
+
+async def test_the_clock_of_uploads_stops_while_the_proxys_event_loop_is_busy(client, tmp_path):
+    def block():
+        busy.touch()
+        while busy.exists():
+            time.sleep(0.01)
+
+    def block_event_loop(proxy):
+        proxy.long_poll_client.event_loop.call_soon_threadsafe(block)
+
+    busy = tmp_path / "busy"
+    proxies = ServeProxies()
+    proxies.refresh()
+    await proxies.ping()
+    [proxy] = list_http_proxies()
+    call_in_actor(proxy, block_event_loop)
+    until(busy.exists)
+    tick = asyncio.create_task(proxies.ping())
+    finished, _ = await asyncio.wait([tick], timeout=1)
+    busy.unlink()
+    await tick
+    assert not finished
 
 
 def test_every_metric_reaches_rays_prometheus_endpoint(client):
