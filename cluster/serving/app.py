@@ -87,7 +87,8 @@ INGRESS_OPTIONS: dict[str, Any] = {
     # The ASGI app applies backpressure itself (http.max_requests) and never rejects a probe.
     "max_ongoing_requests": 100_000,
     "health_check_period_s": 2,
-    "health_check_timeout_s": 10,
+    # A check waits behind a step's requests, all of which a replacement would get again.
+    "health_check_timeout_s": 30,
     "graceful_shutdown_timeout_s": 60,
     "graceful_shutdown_wait_loop_s": 0.5,
     "ray_actor_options": {"num_cpus": 0},
