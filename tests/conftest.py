@@ -22,6 +22,7 @@ from support.serve_command import QUIET, offline_home
 pytest_plugins = [
     "support.ast_parse",
     "support.diagnostics",
+    "support.garbage",
     "support.hub",
     "support.leftovers",
     "support.progress",

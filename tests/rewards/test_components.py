@@ -91,7 +91,6 @@ async def test_a_retry_does_not_blame_a_sample_for_the_outage_that_it_met(monkey
     assert await reward.score("code 1") == ["not_ready"]
 
 
-@pytest.mark.filterwarnings("ignore:unclosed <socket")  # It also collects earlier tests' hooks.
 async def test_an_async_function_that_is_never_idle_keeps_nothing_of_its_calls(tmp_path):
     def count_futures():
         gc.collect()

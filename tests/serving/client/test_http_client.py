@@ -488,18 +488,9 @@ async def test_a_second_event_loop_is_rejected_while_the_first_one_runs(url):
         assert await client.score([CHAT]) == before
 
 
-@pytest.fixture
-def manual_gc():
-    """Collect the garbage of earlier tests, and then only when the test does."""
-    gc.collect()
-    gc.disable()
-    yield
-    gc.enable()
-
-
 @pytest.mark.parametrize("generation", [0, 2])
 def test_a_client_outlives_event_loops_and_is_collected_without_warnings(
-    manual_gc, url, caplog, recwarn, generation
+    own_garbage, url, caplog, recwarn, generation
 ):
     client, other, stopped = AsyncHttpClient(url), AsyncHttpClient(url), asyncio.new_event_loop()
     owner = [client]
