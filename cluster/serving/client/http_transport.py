@@ -61,9 +61,6 @@ MAX_HOLD_S = 4.0
 """The longest that a call waits for others. Eight workers whose calls trickle in during a cold
 start then stay below `http.max_requests`."""
 
-_open_sessions: set[aiohttp.ClientSession] = set()
-"""Without this reference, a session could be collected before its transport closes it, and warn."""
-
 
 class HttpTransport:
     """Sends requests to a service, in one event loop at a time.
@@ -116,7 +113,7 @@ class HttpTransport:
     async def close(self) -> None:
         """Close the client permanently. Calls in flight fail with `RuntimeError`."""
         self._closed = True
-        session = self._pop_session()
+        session, self._session = self._session, None
         if session is not None:
             for transport in list(self._in_flight):
                 transport.abort()
@@ -296,19 +293,11 @@ class HttpTransport:
                 response_class=_make_response_class(self._in_flight),
                 connector=aiohttp.TCPConnector(limit=count_allowed_connections(), ssl=ssl_context),
             )
-            _open_sessions.add(self._session)
         return self._session
-
-    def _pop_session(self) -> aiohttp.ClientSession | None:
-        session = self._session
-        self._session = None
-        if session is not None:
-            _open_sessions.discard(session)
-        return session
 
     def _discard_session(self) -> None:
         """Close the session from synchronous code, without waiting for its connections."""
-        session = self._pop_session()
+        session, self._session = self._session, None
         if session is None or self._loop is None:
             return
         closing = session.close()

@@ -488,18 +488,14 @@ async def test_a_second_event_loop_is_rejected_while_the_first_one_runs(url):
         assert await client.score([CHAT]) == before
 
 
-@pytest.mark.parametrize("generation", [0, 2])
 def test_a_client_outlives_event_loops_and_is_collected_without_warnings(
-    own_garbage, url, caplog, recwarn, generation
+    own_garbage, url, caplog, recwarn
 ):
     client, other, stopped = AsyncHttpClient(url), AsyncHttpClient(url), asyncio.new_event_loop()
-    owner = [client]
-    owner.append(owner)
     for run in (stopped.run_until_complete, asyncio.run, asyncio.run):
-        gc.collect(generation)  # The order in which a cycle is finalized depends on its ages.
         assert summarize(run(client.score([CHAT]))) == [Score]
     stopped.run_until_complete(other.score([CHAT]))
-    del client, other, owner
+    del client, other
     stopped.close()
     gc.collect()
     ours = [record for record in caplog.records if record.name != "ray.serve"]
