@@ -197,9 +197,9 @@ def one_service():
         ("dialects --rounds=1", "Triton, binary"),
     ],
 )
+@pytest.mark.filterwarnings("error:unclosed <socket")
 def test_a_benchmark_of_a_service_prints_its_table(
-    bench, one_service, own_garbage, recwarn, arguments, expected
+    bench, one_service, own_garbage, arguments, expected
 ):
     assert expected in bench(arguments)
-    gc.collect()
-    assert not [each for each in recwarn if "unclosed <socket" in str(each.message)]
+    gc.collect()  # An unclosed connection fails this test with a ResourceWarning.

@@ -205,7 +205,8 @@ def test_eleven_hundred_stalled_uploads_do_not_block_other_clients(client):
 async def test_the_clock_of_uploads_stops_while_the_proxys_event_loop_is_busy(client, tmp_path):
     def block():
         busy.touch()
-        while busy.exists():
+        deadline = time.monotonic() + TEST_TIMEOUT_S
+        while busy.exists() and time.monotonic() < deadline:
             time.sleep(0.01)
 
     def block_event_loop(proxy):
