@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -15,6 +14,8 @@ import ray
 from support.diagnostics import explained
 from support.serve_command import Program
 from support.serving import config_file, until
+
+from cluster.serving.deployment.local_cluster import free_port
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SHARED = REPOSITORY / "cluster/assets/configs/serve_shared.yaml"
@@ -40,11 +41,6 @@ VARIABLES = {
 }
 
 
-def find_free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
 def kill_with_children(program):
     if program.poll() is None:
         for process in psutil.Process(program.pid).children(recursive=True):
@@ -59,7 +55,7 @@ class Service:
     """A reward service and its Ray cluster. All their processes end with `stack`."""
 
     def __init__(self, folder, stack):
-        self.folder, self.stack, self.port = folder, stack, find_free_port()
+        self.folder, self.stack, self.port = folder, stack, free_port()
         self.url = f"http://127.0.0.1:{self.port}"
 
     def spawn(self, words, log, **variables):
@@ -69,7 +65,7 @@ class Service:
 
     def start_nodes(self, nodes):
         """Start a node for each dict of `ray start` options, and connect this process."""
-        address = f"127.0.0.1:{(port := find_free_port())}"
+        address = f"127.0.0.1:{(port := free_port())}"
         for i, node in enumerate(nodes):
             options = node | {"object-store-memory": 2**28, "dashboard-agent-listen-port": 0}
             options |= {"min-worker-port": 0, "max-worker-port": 0}

@@ -8,8 +8,10 @@ from support.jobs import FUNCTION, MODEL, RUN, Job, script
 from support.serve_command import ray_node
 from trainers import reference
 from trainers.runs import GRPO, PPO_SIZES, Run
-from trainers.service import RAY, Service, find_free_port
+from trainers.service import RAY, Service
 from trainers.under_run import RecipeRun, installed
+
+from cluster.serving.deployment.local_cluster import free_port
 
 OWN_RAY = [
     "ray_kwargs.ray_init.num_cpus=32",
@@ -52,10 +54,10 @@ def test_the_manuals_ppo_recipe(tmp_path, env):
 
 
 def test_submitted_beside_a_job_with_other_rewards(tmp_path, env):
-    port, dashboard = find_free_port(), find_free_port()
+    port, dashboard = free_port(), free_port()
     words = f"""start --block --head --port={port} --dashboard-port={dashboard} --num-cpus=32
         --num-gpus=1 --object-store-memory={2**28} --min-worker-port=0 --max-worker-port=0
-        --dashboard-agent-listen-port={find_free_port()}""".split()
+        --dashboard-agent-listen-port={free_port()}""".split()
     with ExitStack() as stack:
         stack.enter_context(ray_node(words, env, tmp_path / "ray.log", ["python", *RAY[1:]]))
         env = env | {"RAY_API_SERVER_ADDRESS": f"http://127.0.0.1:{dashboard}"}
