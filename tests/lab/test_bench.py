@@ -5,6 +5,7 @@ import json
 import shlex
 import subprocess
 import sys
+import warnings
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
@@ -197,9 +198,9 @@ def one_service():
         ("dialects --rounds=1", "Triton, binary"),
     ],
 )
-@pytest.mark.filterwarnings("error:unclosed <socket")
 def test_a_benchmark_of_a_service_prints_its_table(
     bench, one_service, own_garbage, arguments, expected
 ):
+    warnings.filterwarnings("error", "unclosed <socket")  # A marker would cover the fixtures too.
     assert expected in bench(arguments)
     gc.collect()  # An unclosed connection fails this test with a ResourceWarning.
