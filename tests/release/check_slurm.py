@@ -65,8 +65,13 @@ def submitted(tmp_path, heading, trainer, config=MODEL, cancel_after=None):
         lines = log.read_text().split("\n")[:-1]
         return [json.loads(line[7:]) for line in lines if line.startswith("RESULT ")]
 
+    def has_ended():
+        return not output("squeue", "-hj", job)
+
     try:
-        until(lambda: len(list_results()) == cancel_after or not output("squeue", "-hj", job))
+        # On shared cores, one time limit would not cover both the training and Ray's shutdown.
+        until(lambda: list_results() or has_ended())
+        until(lambda: len(list_results()) == cancel_after or has_ended())
         yield list_results(), log.read_text()
     finally:
         print(log.read_text()[-6000:])
