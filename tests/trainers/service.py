@@ -65,7 +65,8 @@ class Service:
 
     def start_nodes(self, nodes):
         """Start a node for each dict of `ray start` options, and connect this process."""
-        address = f"127.0.0.1:{(port := free_port())}"
+        port = free_port()
+        address = f"127.0.0.1:{port}"
         for i, node in enumerate(nodes):
             options = node | {"object-store-memory": 2**28, "dashboard-agent-listen-port": 0}
             options |= {"min-worker-port": 0, "max-worker-port": 0}
