@@ -3,13 +3,14 @@
 Usage: python ops/templates_page.py [LLAMA3]
 
 Every template is tested with the built-in model's vocabulary. Llama-3's templates are also tested
-with the tokenizer in the folder LLAMA3. If any token ids differ from Transformers', the script
-fails. Otherwise it rewrites the page's table of templates.
+with the tokenizer in the folder LLAMA3. The script rewrites the page's table of templates. It fails
+if any token ids differ from Transformers', except by a system message that the template would drop.
 """
 
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -38,8 +39,8 @@ COLUMNS = {
 """For each column: the group and name of a chat in `CHATS`, and the text to find in its ids."""
 
 
-def check_template(source: str, vocabulary: Any) -> tuple[int, tuple[str, ...]]:
-    """Test one template, and return the number of matching chats and the table row's cells.
+def check_template(source: str, vocabulary: Any) -> tuple[Counter[str], tuple[str, ...]]:
+    """Test one template, and return the count of each outcome and the table row's cells.
 
     Exits if the encoder accepts a chat but its token ids differ from Transformers'.
     """
@@ -58,16 +59,19 @@ def check_template(source: str, vocabulary: Any) -> tuple[int, tuple[str, ...]]:
         if outcomes[group, name] == "equal":
             ids = encoder.encode(CHATS[group][name]).input_ids
             cells.append("seen" if text in tokenizer.decode(ids) else "dropped")
+        elif outcomes[group, name] == "moved":
+            cells.append("moved")
         else:
             cells.append("rejected")
-    return sum(result == "equal" for result in outcomes.values()), tuple(cells)
+    return Counter(outcomes.values()), tuple(cells)
 
 
 def build_table(folder: str | None) -> str:
     """Return the table. Templates that treat all chats alike share a row."""
     lines: dict[tuple[str, ...], list[str]] = {}
     rejected: list[str] = []
-    n_equal = n_templates = 0
+    counts: Counter[str] = Counter()
+    n_templates = 0
     for location in [locate("tiny"), *([folder] if folder else [])]:
         vocabulary = transformers.AutoTokenizer.from_pretrained(location)
         for name, source in sources().items():
@@ -75,11 +79,12 @@ def build_table(folder: str | None) -> str:
                 continue
             print(name, file=sys.stderr)
             try:
-                equal, cells = check_template(source, vocabulary)
+                outcomes, cells = check_template(source, vocabulary)
             except ModelRefused:
                 rejected.append(name)
                 continue
-            n_equal, n_templates = n_equal + equal, n_templates + 1
+            counts += outcomes
+            n_templates += 1
             names = lines.setdefault(cells, [])
             names.append(f"{name} (Llama-3's vocabulary)" if location == folder else name)
     command = "`python ops/templates_page.py`"
@@ -89,8 +94,9 @@ def build_table(folder: str | None) -> str:
     n_chats = sum(map(len, CHATS.values()))
     output = [
         f"{command}, TRL {trl.__version__}, transformers "
-        f"{transformers.__version__}: {n_templates} templates with {n_chats} chats each; {n_equal} "
-        "of these have the pipeline's ids, the others are rejected, and none has other ids. "
+        f"{transformers.__version__}: {n_templates} templates with {n_chats} chats each; "
+        f"{counts['equal']} of these have the pipeline's ids, {counts['moved']} have a moved "
+        "system message, and the others are rejected. "
         f"Rejected at load, because they do not accept plain text: "
         f"{', '.join(rejected)}.",
         "",

@@ -101,12 +101,25 @@ def pipeline_ids(tokenizer, chat):
     return []
 
 
+def move_dropped_system(tokenizer, chat):
+    """Return `chat` with its system message in the user's, or None unless the template drops it."""
+    match chat:
+        case [{"role": "system"} as first, {"role": "user"} as second, *rest] if first["content"]:
+            if pipeline_ids(tokenizer, chat) == pipeline_ids(tokenizer, chat[1:]):
+                return [user(f"{first['content']}\n\n{second['content']}"), *rest]
+    return None
+
+
 def outcome(encoder, tokenizer, chat):
     """Describe how the encoder's ids compare with the pipeline's."""
     expected = pipeline_ids(tokenizer, chat)
     found = encoder.encode_all([chat])[0]
     if isinstance(found, Encoding):
-        return "equal" if found.input_ids.tolist() == expected else "WRONG"
+        ids = found.input_ids.tolist()
+        if ids == expected:
+            return "equal"
+        moved = move_dropped_system(tokenizer, chat)
+        return "moved" if moved and ids == pipeline_ids(tokenizer, moved) else "WRONG"
     if not expected:
         return "template refuses"
     return "tools refused" if "leaves out" in found.message else "WRONG"
