@@ -56,19 +56,32 @@ def is_in_history(commit):
     return subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT).returncode == 0
 
 
+@pytest.fixture(scope="module")
+def releases(tmp_path_factory):
+    """A folder that the tests share, so that each release is unpacked and compiled once."""
+    return tmp_path_factory.mktemp("releases")
+
+
 # A shallow clone or a source archive has only the current code.
 @pytest.fixture(params=[*filter(is_in_history, RELEASES), "current"])
-def run_in_release(request, ray_cluster, plain_app, tmp_path, monkeypatch):
+def run_in_release(request, ray_cluster, plain_app, releases, tmp_path, monkeypatch):
     """Return a function that runs a program with one release's package."""
     release = request.param
-    package = ROOT if release == "current" else tmp_path / "package"
-    if release != "current":
+    package = ROOT if release == "current" else releases / release
+    if not package.exists():
         archive = subprocess.check_output(["git", "archive", release, "cluster"], cwd=ROOT)
         package.mkdir()
         subprocess.run(["tar", "-x", "-C", package], input=archive, check=True)
     monkeypatch.chdir(tmp_path)  # Ray adds the trainer's folder to its actors' import path
-    env = os.environ | {"PYTHONPATH": str(package), "RAY_ADDRESS": ray_cluster.address}
-    return lambda program, argument: python("-c", program, package, argument, env=env)
+    env = os.environ | {"RAY_ADDRESS": ray_cluster.address}
+    env["PYTHONPATH"] = os.pathsep.join([str(package), str(ROOT / "tests/support/forking")])
+    script = tmp_path / "released_trainer.py"  # The fork server runs a program of this name.
+
+    def run(program, argument):
+        script.write_text(program)
+        return python(script, package, argument, env=env)
+
+    return run
 
 
 def test_the_clients_of_each_release_get_correct_rewards(run_in_release, http_port, encoder):

@@ -24,7 +24,7 @@ PROGRAMS = {
     ),
     "ray": (
         r"\S*/ray/\S*/(monitor|log_monitor|dashboard|agent/main)\.py"
-        r"|\S*/(bin/reward-cluster(?! run )|test_restart\.py)"
+        r"|\S*/(bin/reward-cluster(?! run )|test_restart\.py|released_trainer\.py)"
         r"|-c from cluster\.cli import main"
         r"|-c 'wait for the server'"
     ),
