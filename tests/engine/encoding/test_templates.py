@@ -157,6 +157,11 @@ def test_reasoning_tools_and_system_messages_match_the_pipeline_or_are_rejected(
         assert "equal" in outcomes or group in ("tools", "systems")
 
 
+@pytest.mark.parametrize("name", ["mistral_7b_v0_3", "mistral_nemo"])
+def test_a_system_message_that_the_pipeline_drops_starts_the_users_message(name):
+    assert outcome(*model(name), CHATS["systems"]["system"]) == "moved"
+
+
 @st.composite
 def any_chat(draw):
     user_text = st.text("ab 1\n\t.é你🙂<|>[]/▁", max_size=12)

@@ -75,6 +75,8 @@ def run_in_release(request, ray_cluster, plain_app, releases, tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)  # Ray adds the trainer's folder to its actors' import path
     env = os.environ | {"RAY_ADDRESS": ray_cluster.address}
     env["PYTHONPATH"] = os.pathsep.join([str(package), str(ROOT / "tests/support/forking")])
+    if release == "current":
+        env["FORK_SERVERS"] = ""  # The server's imports could hide one that the package lacks.
     script = tmp_path / "released_trainer.py"  # The fork server runs a program of this name.
 
     def run(program, argument):
