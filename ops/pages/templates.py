@@ -95,7 +95,7 @@ def build_table(folder: str | None) -> str:
     output = [
         f"{command}, TRL {trl.__version__}, transformers "
         f"{transformers.__version__}: {n_templates} templates with {n_chats} chats each; "
-        f"{counts['equal']} of these have the pipeline's ids, {counts['moved']} have a moved "
+        f"{counts['equal']:,} chats have the pipeline's ids, {counts['moved']} have a moved "
         "system message, and the others are rejected. "
         f"Rejected at load, because they do not accept plain text: "
         f"{', '.join(rejected)}.",

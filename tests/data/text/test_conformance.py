@@ -4,10 +4,10 @@ All run on a stand-in vocabulary. Some, and templates in plain words, also run o
 trainers decode what they send. `pytest -s -k enough` prints how many rollouts had each outcome.
 
 `pytest -s tests/data/text/test_conformance.py` sends rollouts with reasoning, tools and several
-turns in each of the 108 chat templates of TRL 1.20, in each trainer's way, on a stand-in
-vocabulary. It compares their token ids with `apply_chat_template` on the original messages, for a
-reward model with the same template, Llama 3's and Qwen3's. Chats that the reward model's template
-cannot express are not counted.
+turns in each of TRL's chat templates, in each trainer's way, on a stand-in vocabulary. It compares
+their token ids with `apply_chat_template` on the original messages, for a reward model with the
+same template, Llama 3's and Qwen3's. Chats that the reward model's template cannot express are not
+counted. These counts are for the 108 templates of TRL 1.20:
 
                             equal ids  ids of a chat with the   definitions as text  rejected  wrong
                                        same text
