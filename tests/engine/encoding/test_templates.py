@@ -153,7 +153,7 @@ def encode_ids(name, conversation):
 def test_reasoning_tools_and_system_messages_match_the_pipeline_or_are_rejected(name):
     for group, chats in CHATS.items():
         outcomes = {outcome(*model(name), chat) for chat in chats.values()}
-        assert "WRONG" not in outcomes
+        assert outcomes.isdisjoint({"WRONG", "moved"})
         assert "equal" in outcomes or group in ("tools", "systems")
 
 
@@ -379,7 +379,8 @@ def test_a_llama_3_like_template_keeps_its_extra_rules(rule):
     )
     chats = [chat for group in CHATS.values() for chat in group.values()]
     chats += [[*PROMPT, public.result("a")], [user("<secret>")]]
-    assert "WRONG" not in [outcome(*model(source), chat) for chat in chats]
+    outcomes = {outcome(*model(source), chat) for chat in chats}
+    assert outcomes.isdisjoint({"WRONG", "moved"})
 
 
 @pytest.mark.slow
