@@ -7,7 +7,7 @@ import json
 import resource
 
 import pytest
-from support.simulated_judge import SUBSTITUTE, RateLimit, SimulatedJudge, rejection, reply
+from support.simulated_judge import SUBSTITUTE, RateLimit, SimulatedJudge, grade, rejection, reply
 
 FOREVER = 1e6
 GREEDY = {"options": {"temperature": 0, "max_tokens": 2000}}
@@ -46,8 +46,8 @@ def test_growth_does_not_make_a_small_server_time_out(settings):
 @pytest.mark.parametrize("seed", range(2))
 def test_rejections_that_count_against_the_limit_stay_rare(seed):
     server = SimulatedJudge(reject=RateLimit(5, None, counts_rejections=True), seed=seed)
-    assert server.score(1500) == {}
-    assert server.elapsed_s < 1.3 * 1500 / 5  # In so short a step, the first overshoot weighs.
+    assert server.score(3000) == {}
+    assert server.elapsed_s < 1.2 * 3000 / 5
     assert "its backend rejects" in server.bottlenecks["judge0"]
 
 
@@ -127,6 +127,43 @@ def test_a_reply_without_an_end_gets_the_substitute_after_three_attempts(setting
     assert server.score(20, **settings) == {0: SUBSTITUTE}
     assert server.busy_s[0] == pytest.approx(3 * limit_s, abs=1)
     assert f"unfinished after {limit_s} s" in server.message
+
+
+def generate_at_60_tokens_per_s(n_first):
+    """Return a server whose reply 0 has the given lengths in turn, and whose others are short."""
+
+    def count(i):
+        return n_first[min(server.bought[0], len(n_first)) - 1] if i == 0 else 300
+
+    server = SimulatedJudge(
+        takes_s=lambda i: count(i) / 60,
+        answer=lambda _, i: reply(f"Score: {grade(i)}", n_tokens=60 if i < 0 else count(i)),
+    )
+    return server
+
+
+@pytest.mark.parametrize(
+    ("n_first", "failures", "n_requests", "within_s"),
+    [([16384], {}, 1, 280), ([1e9, 300], {}, 2, 420), ([1e9], {0: SUBSTITUTE}, 2, 850)],
+    ids=["longest", "lost", "hanging"],
+)
+def test_a_reply_has_the_time_for_its_token_limit_at_the_rate_of_the_others(
+    n_first, failures, n_requests, within_s
+):
+    server = generate_at_60_tokens_per_s(n_first)
+    assert server.score(20, options={"max_tokens": 16384}) == failures
+    assert server.bought[0] == n_requests
+    assert server.elapsed_s < within_s
+
+
+def test_a_reply_that_throttling_left_too_little_time_is_not_blamed():
+    def reject(server, i):
+        is_first_of_attempt = i == 0 and server.n_rejected <= server.bought[0]
+        return is_first_of_attempt and rejection(429, **{"retry-after": "20"})
+
+    server = SimulatedJudge(takes_s=lambda i: 3 if i else 45, reject=reject)
+    failures = server.score(600, timeout_s=60, concurrency=4)
+    assert SUBSTITUTE not in failures.values()
 
 
 def test_a_server_that_answers_only_probes_does_not_hold_a_step_for_long():

@@ -28,9 +28,10 @@ def grade(i):
     return 1 + i % 10
 
 
-def reply(text, finish="stop"):
+def reply(text, finish="stop", n_tokens=None):
     choice = {"message": {"content": text}, "finish_reason": finish}
-    return 200, {}, json.dumps({"choices": [choice]})
+    usage = n_tokens and {"prompt_tokens": 100, "completion_tokens": n_tokens}
+    return 200, {}, json.dumps({"choices": [choice], "usage": usage})
 
 
 def rejection(status, message="Try later.", **headers):

@@ -351,7 +351,7 @@ class JudgeClient:
         n_tokens = self._record_usage(reply.get("usage"), prompt)
         if _SERVER_FINISH_REASON.search(finish) or choice.get("error"):
             return Completion("", True, f"finish_reason {self._quote(finish)}")
-        self._timer.note_reply(sent_at)
+        self._timer.note_reply(sent_at, _count_generated(reply.get("usage")))
         self._no_retries_until = -math.inf
         self._outage = None
         excerpt = f"{self._quote(text or body)} with finish_reason {self._quote(finish)}"
@@ -427,6 +427,14 @@ def is_truncated(prompt: str, prompt_tokens: int) -> bool:
         return False
     n_words = max(len(prompt.split()), len(_AT_LEAST_ONE_TOKEN.findall(prompt)))
     return prompt_tokens < 0.9 * n_words
+
+
+def _count_generated(usage: Any) -> int:
+    """Return the number of tokens in a reply, or 0 if the server does not report it."""
+    try:
+        return int(usage["completion_tokens"])
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return 0
 
 
 def _get_effective_status(status: int, body: str) -> int:

@@ -28,7 +28,7 @@ from cluster.rewards.judges.label_tokens import LabelTokens
 from cluster.rewards.judges.labels import read_logprobs
 from cluster.rewards.judges.length_control import LengthControl
 from cluster.rewards.judges.prompt import Prompt, PromptRenderer, with_neutral_image
-from cluster.rewards.judges.reply_timer import MAX_ABANDONED
+from cluster.rewards.judges.reply_timer import MAX_ABANDONED, THIRD_ATTEMPT_WITHIN_S
 from cluster.rewards.judges.reply_tokens import find_verdict_token
 from cluster.rewards.judges.trial import make_trial_prompt
 from cluster.rewards.judges.verdict import JudgeCall, Rating, Result, VerdictParser
@@ -180,11 +180,14 @@ class ExternalBackend:
 
     async def _send_until_ended(self, prompt: Prompt) -> Completion:
         """Send a prompt again if its reply does not end, because a request may also get lost."""
-        for _ in range(MAX_ABANDONED):
+        began = time.monotonic()
+        for n_attempts in range(1, MAX_ABANDONED + 1):
             completion = await self._send_once(prompt)
             if not completion.is_abandoned:
+                return completion
+            if n_attempts > 1 and time.monotonic() > began + THIRD_ATTEMPT_WITHIN_S:
                 break
-        return completion
+        return completion._replace(excerpt=f"{completion.excerpt} in {n_attempts} attempts")
 
     async def _request_verdict(self, prompt: Prompt) -> float | _NoVerdict | Completion:
         """Ask the judge until a reply contains a verdict, at most `judge.attempts` times.
@@ -202,7 +205,7 @@ class ExternalBackend:
                 return completion
             if completion.is_abandoned:
                 message = (
-                    f"the judge's reply was {completion.excerpt} in {MAX_ABANDONED} attempts. "
+                    f"the judge's reply was {completion.excerpt}. "
                     "Check the judge's token limit and judge.timeout_s"
                 )
                 return _NoVerdict(message, may_be_outage=True)

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from contextvars import Context
+from typing import NamedTuple
 
 from cluster.config.judges import JudgeConfig
 
@@ -20,10 +21,20 @@ MIN_WAIT_S = 200.0
 """The least time that a reply gets from a server that works, unless `timeout_s` is given."""
 MIN_TOKENS_PER_S = 10.0
 """The slowest generation for which a reply has the time to reach its token limit."""
+MAX_SLOWDOWN = 1.5
+"""How much more slowly than the recent replies one may be generated."""
 MAX_GENERATION_S = 1200.0
 MAX_ABANDONED = 3
 """How often a reply must fail to end, while the server answers others, to count as endless."""
+THIRD_ATTEMPT_WITHIN_S = 450.0
+"""Two attempts suffice if they took longer than this."""
 RECENT_REPLIES = 512
+
+
+class _Reply(NamedTuple):
+    sent_at: float
+    seconds: float
+    n_tokens: int
 
 
 class ReplyTimer:
@@ -46,19 +57,17 @@ class ReplyTimer:
         self._timeout_s = config.timeout_s
         options = config.options or {}
         n_tokens = options.get("max_completion_tokens", options.get("max_tokens"))
-        generation_s = n_tokens / MIN_TOKENS_PER_S if isinstance(n_tokens, int) else 0.0
-        self._wait_s = max(MIN_WAIT_S, min(generation_s, MAX_GENERATION_S))
-        self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_REPLIES)
-        """When each of the latest replies was requested, and how long it took."""
+        self._max_tokens = n_tokens if isinstance(n_tokens, int) else 0
+        self._recent: deque[_Reply] = deque(maxlen=RECENT_REPLIES)
         self._send_probe = probe
         self._probe: asyncio.Task[None] | None = None
         self._probed_at = -math.inf
         self._probing_since: float | None = None
 
-    def note_reply(self, sent_at: float) -> None:
+    def note_reply(self, sent_at: float, n_tokens: int) -> None:
         """Record the reply to a request that was sent at the monotonic time `sent_at`."""
         self.replied_at = time.monotonic()
-        self._recent.append((sent_at, self.replied_at - sent_at))
+        self._recent.append(_Reply(sent_at, self.replied_at - sent_at, n_tokens))
         if asyncio.current_task() is not self._probe:
             self._probing_since = None
 
@@ -95,7 +104,7 @@ class ReplyTimer:
         if waited_s < 0.99 * self._timeout_s or now > self.replied_at + self._timeout_s:
             return False
         later = sent_at + waited_s / 10
-        return any(at > later and seconds < waited_s / 2 for at, seconds in self._recent)
+        return any(one.sent_at > later and one.seconds < waited_s / 2 for one in self._recent)
 
     def close(self) -> None:
         """Cancel the probe."""
@@ -106,10 +115,19 @@ class ReplyTimer:
         if self.is_strict:
             return math.inf
         # The other replies show how long the server's queue is, and how long this judge reasons.
-        longest_s = max((seconds for _, seconds in self._recent), default=0.0)
-        too_long_at = sent_at + max(self._wait_s, 2 * longest_s)
+        longest_s = max((one.seconds for one in self._recent), default=0.0)
+        too_long_at = sent_at + max(self._estimate_wait_s(), 2 * longest_s)
         silent_at = max(sent_at, self.replied_at) + self._timeout_s
         return min(too_long_at, silent_at)
+
+    def _estimate_wait_s(self) -> float:
+        """Return the time in which a reply reaches its token limit, at the recent replies' rate."""
+        n_tokens = sum(one.n_tokens for one in self._recent)
+        seconds = sum(one.seconds for one in self._recent)
+        recent_rate = n_tokens / seconds if seconds else 0.0
+        rate = max(MIN_TOKENS_PER_S, recent_rate / MAX_SLOWDOWN)
+        generation_s = min(self._max_tokens / rate, MAX_GENERATION_S)
+        return max(MIN_WAIT_S, generation_s)
 
     def _probe_if_silent(self, sent_at: float) -> None:
         if self.is_strict and not self._recent:  # A probe cannot extend the wait.
@@ -121,7 +139,8 @@ class ReplyTimer:
         if self._probing_since is None:
             self._probing_since = now
         # A probe counts as progress, so a server that answers nothing else must not get more.
-        if now > self._probing_since + MAX_ABANDONED * max(self._wait_s, self._timeout_s):
+        wait_s = max(self._estimate_wait_s(), self._timeout_s)
+        if now > self._probing_since + MAX_ABANDONED * wait_s:
             return
         if self._probe is None or self._probe.done():
             self._probed_at = now
