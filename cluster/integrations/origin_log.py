@@ -61,10 +61,15 @@ class OriginLog:
             named = [f"{name} ({each.source})" for name, each in score.components.items()]
             parts |= dict.fromkeys(named or [f"{score.model}@{score.revision}"])
         line = escape_controls(f"Using the reward service {self.service}: {', '.join(parts)}.")
-        if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
-            logger.info("%s", line)
-        else:  # Most trainers leave Python's logging at its default, which shows only warnings.
-            print(line, file=sys.stderr, flush=True)
+        inform(logger, line)
+
+
+def inform(log: logging.Logger, line: str) -> None:
+    """Log at the level INFO, or print the line if the trainer's logging would drop it."""
+    if log.isEnabledFor(logging.INFO) and log.hasHandlers():
+        log.info("%s", line)
+    else:  # Most trainers leave Python's logging at its default, which shows only warnings.
+        print(line, file=sys.stderr, flush=True)
 
 
 def _describe(score: Score) -> dict[str, str]:

@@ -1,45 +1,55 @@
-"""Tells a trainer's log that its hook is waiting for the service, why, and when the wait ends.
+"""Tells a trainer's log whether the service works or stands still while its hook waits.
 
-The wait is measured in the trainer's process, so it covers every transport and every cause.
+The wait is measured in the trainer's process, so it covers every transport and every cause. The
+service counts as working only if it has reported progress.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from cluster.errors import InvalidInput, RewardError
+from cluster.integrations.origin_log import inform
 from cluster.serving.client.contract import Client
+from cluster.serving.progress import Progress
 from cluster.serving.reward_state import request_reward_state
 from cluster.types import Score
 
 logger = logging.getLogger(__name__)
 
 FIRST_WARNING_S = 20.0
+"""Seconds without progress after which a service that is unreachable or asleep gets a warning.
+
+One that is ready gets twice that time, because its reports of progress arrive late.
+"""
 WARNING_INTERVAL_S = 60.0
 REASON_TIMEOUT_S = 5.0
 POLL_INTERVAL_S = 1.0
+CHECK_STATUS = "check `reward-cluster status`"
 
 
 class WaitLog:
-    """Warns while calls are pending and none returns: once for all of them, not for each."""
+    """Reports a wait in which no call returns: once for all pending calls, not for each."""
 
     def __init__(self) -> None:
         self._service = "the reward service"
         self._client: Client | None = None
         self._lock = threading.Lock()
-        self._n_calls = self._n_warnings = 0
+        self._n_calls = 0
         self._since = 0.0
+        self._progress_at = self._asked_at = self._warned_at = self._logged_at = -math.inf
         self._has_warned = False
-        self._reason = ""
+        self._obstacle = ""
         self._watcher: threading.Thread | None = None
         self._probe: threading.Thread | None = None
 
     def set_service(self, where: str, client: Client) -> None:
-        """Set the service's place in messages, and the client that asks it for the reason."""
+        """Set the service's place in messages, and the client that asks it for its state."""
         self._service = f"the reward service {where}"
         self._client = client
 
@@ -48,8 +58,7 @@ class WaitLog:
         """Count a call as pending within the block."""
         with self._lock:
             if not self._n_calls:
-                self._since = time.monotonic()
-                self._n_warnings = 0
+                self._begin_wait()
             self._n_calls += 1
             if self._watcher is None or not self._watcher.is_alive():  # A fork has no threads.
                 self._watcher = threading.Thread(target=self._watch, name="wait-log", daemon=True)
@@ -65,63 +74,102 @@ class WaitLog:
         if not any(isinstance(each, Score) or each.sample_fault for each in results):
             return
         with self._lock:
-            now = time.monotonic()
             if self._has_warned:
+                waited_s = time.monotonic() - self._since
                 logger.warning(
-                    "Rewards arrive again from %s, after %.0f s.", self._service, now - self._since
+                    "Rewards arrive again from %s, after %.0f s.", self._service, waited_s
                 )
-            self._since = now
-            self._n_warnings = 0
             self._has_warned = False
+            self._begin_wait()
+
+    def _begin_wait(self) -> None:
+        self._since = self._progress_at = time.monotonic()
+        self._warned_at = -math.inf
 
     def _watch(self) -> None:
         while True:
             time.sleep(POLL_INTERVAL_S)
-            reason = self._find_reason() if self._is_due() else ""
             with self._lock:
                 if not self._n_calls:
                     self._watcher = None
                     return
-                if reason and self._is_due():
-                    self._n_warnings = self._n_warnings + 1
-                    self._has_warned = True
-                    logger.warning(
-                        "Waiting for %s, which has returned no reward for %.0f s: %s.",
-                        *(self._service, time.monotonic() - self._since, reason),
-                    )
+                since = self._since
+            now = time.monotonic()
+            if now - max(since, self._asked_at) < FIRST_WARNING_S:
+                continue
+            self._asked_at = now
+            stall = self._find_stall()
+            with self._lock:
+                if self._n_calls and self._since == since:
+                    self._report(stall)
 
-    def _is_due(self) -> bool:
-        due_s = FIRST_WARNING_S + self._n_warnings * WARNING_INTERVAL_S
-        return self._n_calls > 0 and time.monotonic() - self._since >= due_s
+    def _find_stall(self) -> str:
+        """Return why the service stands still, or "" if it does not, or not yet for long."""
+        if self._client is None:
+            return f"the hook is still connecting; {CHECK_STATUS}"
+        progress = _read_progress(self._client)
+        self._progress_at = max(self._progress_at, progress.at)
+        idle_s = time.monotonic() - self._progress_at
+        if idle_s < FIRST_WARNING_S:
+            return ""
+        is_long = idle_s >= 2 * FIRST_WARNING_S
+        obstacle = self._find_obstacle(self._client, is_long)
+        if obstacle or not is_long:
+            return obstacle
+        return f"{progress.cause}; {CHECK_STATUS}"
 
-    def _find_reason(self) -> str:
+    def _find_obstacle(self, client: Client, is_long: bool) -> str:
         """Ask the service in another thread, because the question can hang like the calls."""
-        client = self._client
-        if client is None:
-            return "the hook is still connecting; check `reward-cluster status`"
 
         def ask() -> None:
-            self._reason = _describe_state(client)
+            self._obstacle = _describe_obstacle(client, is_long)
 
         if self._probe is None or not self._probe.is_alive():
-            self._reason = "it does not respond; check `reward-cluster status`"
+            self._obstacle = f"it does not respond; {CHECK_STATUS}"
             self._probe = threading.Thread(target=ask, name="wait-log-probe", daemon=True)
             self._probe.start()
         self._probe.join(REASON_TIMEOUT_S)
-        return self._reason
+        return self._obstacle
+
+    def _report(self, stall: str) -> None:
+        now = time.monotonic()
+        waited_s = now - self._since
+        quiet_since = max(self._since, self._logged_at)
+        has_progressed = self._progress_at > quiet_since
+        is_line_due = now - quiet_since >= WARNING_INTERVAL_S
+        if stall and now - self._warned_at >= WARNING_INTERVAL_S:
+            self._warned_at = self._logged_at = now
+            self._has_warned = True
+            logger.warning(
+                "Waiting for %s, which has returned no reward for %.0f s: %s.",
+                *(self._service, waited_s, stall),
+            )
+        elif has_progressed and is_line_due and not stall:
+            self._logged_at = now
+            line = f"Waiting for {self._service}, which is working: {waited_s:.0f} s so far."
+            inform(logger, line)
 
 
-def _describe_state(client: Client) -> str:
+def _read_progress(client: Client) -> Progress:
+    read = getattr(client, "_read_progress", None)
+    try:
+        return read(REASON_TIMEOUT_S) if read else Progress()
+    except Exception:  # The actor is swamped, lost or too old to tell.
+        return Progress()
+
+
+def _describe_obstacle(client: Client, is_long: bool) -> str:
+    """Return what keeps the service from scoring, or "" if it names nothing."""
     try:
         with suppress(InvalidInput):  # A service without a model cannot sleep.
             if client.is_sleeping():
                 return "it is asleep until a client calls `wake`, as `reward-cluster wake` does"
-        if client.ready():
-            with suppress(RewardError):  # An earlier release does not report outages.
-                outages = request_reward_state(client, REASON_TIMEOUT_S).describe_outages()
-                if outages:
-                    return "; ".join(outages)
-            return "it is running, so the samples are probably queued; see `reward-cluster status`"
+        if not client.ready():
+            return f"no replica is ready; {CHECK_STATUS}"
+        if not is_long:  # A reward may fail for some samples and score the others.
+            return ""
+        with suppress(RewardError):  # An earlier release does not report outages.
+            return "; ".join(request_reward_state(client, REASON_TIMEOUT_S).describe_outages())
     except Exception as error:  # Ray has many types for a lost process.
         return str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
-    return "no replica is ready; check `reward-cluster status`"
+    return ""

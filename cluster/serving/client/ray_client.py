@@ -29,6 +29,7 @@ from cluster.serving.client.named_actors import wait_until_replaced
 from cluster.serving.client.service_choice import DEFAULT_APP, choose_service
 from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decode_deadline
 from cluster.serving.old_actors import has_wire_format
+from cluster.serving.progress import Progress
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.types import Conversation, ModelInfo
@@ -93,6 +94,12 @@ class RewardService(Client):
         if not has_wire_format(self.client):
             return {}
         return dict(self._control("reward_state", deadline_s))
+
+    def _read_progress(self, timeout_s: float) -> Progress:
+        asked_at = time.monotonic()
+        call = ActorCall(self.client, "progress", {})
+        report = call.parse(ray.get(call.ref, timeout=timeout_s))
+        return Progress(asked_at - report["idle_s"], report["cause"])
 
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         self._control("sleep", deadline_s, level=level)

@@ -165,7 +165,7 @@ class PolledRequests:
             body: dict[str, Any] = {"poll": poll.token, "patience_s": self._deadline_s}
             if poll.n_received is not None:
                 body |= {"finished": request.finished[poll.n_received :], **request.more}
-            responding = Progress(time.monotonic(), "it does not respond")
+            responding = Progress(time.monotonic(), polling.RESPONDING)
             return _report(202, body, responding if poll.patience_s else min(self._progress))
         self._drop(poll)
         if request.task.cancelled():

@@ -129,6 +129,14 @@ async def test_a_stalled_request_is_cancelled_and_fails_with_the_cause(patience_
     assert service.n_running == 0
 
 
+async def test_a_stall_of_other_callers_rewards_does_not_end_a_call():
+    class Shared(Service):
+        async def progress(self):
+            return [Progress(self.began, "samples are waiting for the reward 'other'")]
+
+    assert await Shared(takes_s=100).call(20) == SCORE
+
+
 async def test_the_client_applies_its_patience_for_a_service_that_does_not():
     service = Service(stalls_at=50)
     service.ignores = ["X-Reward-Patience-S"]

@@ -35,7 +35,13 @@ from cluster.errors import (
 from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client import identity
-from cluster.serving.client.http.polling import POLL_BODY, POLL_GRACE_S, Polling, parse_progress
+from cluster.serving.client.http.polling import (
+    POLL_BODY,
+    POLL_GRACE_S,
+    RESPONDING,
+    Polling,
+    parse_progress,
+)
 from cluster.serving.client.http.request import make_body, serialize_items
 from cluster.serving.client.http.request_queue import MAX_BODY_BYTES, Request, RequestQueue
 from cluster.serving.client.http.response import (
@@ -52,8 +58,9 @@ from cluster.serving.client.http.route_table import (
     is_starting,
     make_unrouted_error,
 )
+from cluster.serving.client.http.seen_progress import note_progress
 from cluster.serving.deadline import GRACE_S, check_deadline
-from cluster.serving.progress import DEFAULT_PATIENCE_S, MAX_CHECK_INTERVAL_S, StallTimer
+from cluster.serving.progress import DEFAULT_PATIENCE_S, MAX_CHECK_INTERVAL_S, Progress, StallTimer
 from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, Score
 
@@ -253,7 +260,7 @@ class ScoreCall:
             reason = error.get("message", "not authorized")
             raise Unauthorized(f"{self._url}: {reason}; pass the service's API key")
         if progress := parse_progress(body, self._clock()):
-            self._timer.update(progress)
+            self._handle_progress(response.status, progress)
         if uses_groups(listed := body.get("transforms")):
             # Not parsed: the service has validated them, and a trainer may lack pydantic.
             self._service_transforms = [SimpleNamespace(**step) for step in listed or ()]
@@ -351,6 +358,16 @@ class ScoreCall:
             raise NotMergeable
         return self._requests.split(divide_group)
 
+    def _handle_progress(self, status: int, progress: Progress) -> None:
+        if progress.cause == RESPONDING:
+            self._polling.service_has_patience = True
+        else:
+            note_progress(self._url, progress)
+        if status == 202 and self._polling.service_has_patience:
+            # The report covers other callers' rewards too, so it must not end this call.
+            progress = Progress(self._clock(), RESPONDING)
+        self._timer.update(progress)
+
     def _handle_polling(self, status: int, body: Mapping[str, Any], indices: list[int]) -> bool:
         """Update the polling state, and return whether the response says nothing else."""
         polling, self.pause_s = self._polling, 0.0
@@ -426,6 +443,8 @@ class ScoreCall:
         return bool(self.pause_s)
 
     def _store(self, results: Mapping[int, ScoreResult]) -> None:
+        if any(isinstance(result, Score) for result in results.values()):
+            note_progress(self._url, Progress(self._clock()))
         for i, result in results.items():
             if isinstance(result, IncompleteInput) and i in self._requests.ungrouped:
                 result = IncompleteInput(_GROUP_TOO_LARGE + result.message).made_of(

@@ -34,6 +34,8 @@ from cluster.serving.client.http.call import (
 )
 from cluster.serving.client.http.response import HttpResponse, parse_control_response, parse_model
 from cluster.serving.client.http.route_table import find_route_table_url, make_unrouted_error
+from cluster.serving.client.http.seen_progress import get_progress
+from cluster.serving.progress import Progress
 from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, ModelInfo
 
@@ -102,6 +104,9 @@ class HttpClient(Client):
 
     def _reward_state(self, deadline_s: float) -> Mapping[str, Any]:
         return self._send_control_request(REWARD_STATE_ROUTE, to_request_timeout(deadline_s))
+
+    def _read_progress(self, timeout_s: float) -> Progress:
+        return get_progress(self.url)
 
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         self._send_control_request(SLEEP_ROUTE, deadline_s, level=level)

@@ -5,6 +5,7 @@ service continues it. The client then polls: it sends the token in `POLL_HEADER`
 of conversations. A service that does not know the token, whatever its release, scores that list.
 
 A service that honours `PATIENCE_HEADER` reports `idle_s` as 0, so that each 202 counts as progress.
+The request keeps that patience, so its polls leave the header out and learn the true progress.
 With `RECEIVED_HEADER`, a 202 also has the results that have finished after that many others.
 """
 
@@ -19,6 +20,8 @@ WAIT_HEADER, POLL_HEADER = "X-Reward-Wait-S", "X-Reward-Poll"
 PATIENCE_HEADER, RECEIVED_HEADER = "X-Reward-Patience-S", "X-Reward-Received"
 DEFAULT_PATIENCE = "default"
 """The value of `PATIENCE_HEADER` that leaves the patience to the service."""
+RESPONDING = "it does not respond"
+"""The `cause` beside that `idle_s` of 0, which applies if no further response comes."""
 POLL_BODY = b'{"conversations":[]}'
 POLL_GRACE_S = 10.0
 """Seconds beyond a request's wait after which its connection counts as silent."""
@@ -33,12 +36,14 @@ class Polling:
     Attributes:
         token: Identifies the request while the service continues it, and is otherwise "".
         n_received: The number of results that have arrived under this token.
+        service_has_patience: Whether the service has shown that it applies the patience.
     """
 
     def __init__(self, patience_s: float | None, wants_parts: bool) -> None:
         self._patience_s, self._wants_parts = patience_s, wants_parts
         self._n_losses = self.n_received = 0
         self.token = ""
+        self.service_has_patience = False
 
     @property
     def is_on(self) -> bool:
@@ -50,7 +55,9 @@ class Polling:
         if not self.is_on:
             return {}
         patience = DEFAULT_PATIENCE if self._patience_s is None else f"{self._patience_s:g}"
-        headers = {WAIT_HEADER: f"{wait_s:.3f}", PATIENCE_HEADER: patience}
+        headers = {WAIT_HEADER: f"{wait_s:.3f}"}
+        if not (self.token and self.service_has_patience):
+            headers[PATIENCE_HEADER] = patience
         if self._wants_parts:
             headers[RECEIVED_HEADER] = str(self.n_received if self.token else 0)
         return headers | ({POLL_HEADER: self.token} if self.token else {})
