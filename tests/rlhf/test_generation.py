@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 from subprocess import PIPE, Popen
 
-import httpx
 import psutil
 import pytest
 from support.dying import TEST_TIMEOUT_S
@@ -147,16 +146,34 @@ def test_an_aborted_response_is_requested_again_and_at_last_skipped(server, n_ab
     assert texts(generator(url=server.url)) == [["Yes."] * n for n in (3 - n_aborts, 2, 2)]
 
 
-def test_a_socks_proxy_is_left_to_httpx(server, monkeypatch):
-    def connect_directly(proxy, **options):  # SOCKS needs an optional package.
-        proxies.append(proxy)
-        return plain(trust_env=False, **options)
+def test_a_server_that_begins_to_abort_stops_the_stage_and_loses_nothing(server, sample_logged):
+    server.replies = [echo_seed, said("Ye", finish_reason="abort")]
+    with pytest.raises(NotReady, match="aborted 3 requests"):
+        sample_logged()
+    server.replies = [echo_seed]
+    assert sample_logged()[1] == 5
 
-    plain, proxies, server.replies = httpx.AsyncClient, [], [YES]
-    monkeypatch.setattr(httpx, "AsyncClient", connect_directly)
-    monkeypatch.setattr(completions, "_find_proxy", lambda url: "socks5://127.0.0.1:1080")
-    assert texts(generator(url=server.url)) == [["Yes."] * 2] * 3
-    assert proxies == ["socks5://127.0.0.1:1080"]
+
+@pytest.mark.parametrize(("stop_reason", "n_warnings"), [(None, 1), (4, 0)])
+def test_a_gateway_that_drops_the_stop_tokens_gets_a_warning(
+    server, capsys, stop_reason, n_warnings
+):
+    server.replies = [said("Yes.", finish_reason="stop", stop_reason=stop_reason)]
+    source = generator(url=server.url)
+    source.chat_format = ChatFormat("", [1, 4], ["<|eot_id|>"], [4])
+    texts(source)
+    assert capsys.readouterr().out.count("may run past") == n_warnings
+
+
+@pytest.mark.parametrize("no_proxy", ["127.0.0.1", "localhost,*", "http://127.0.0.1"])
+def test_an_exempt_server_is_reached_without_the_proxy(server, monkeypatch, no_proxy):
+    monkeypatch.setattr(completions, "is_this_machine", lambda host: False)
+    server.replies = [YES]
+    with judge_server() as proxy:
+        monkeypatch.setenv("http_proxy", proxy.url.removesuffix("/v1"))
+        monkeypatch.setenv("no_proxy", no_proxy)
+        assert texts(generator(url=server.url)) == [["Yes."] * 2] * 3
+        assert proxy.asked == []
 
 
 async def test_responses_are_generated_for_a_caller_that_runs_an_event_loop(server):
@@ -228,6 +245,14 @@ def test_responses_of_another_server_command_are_not_reused(small_policy, capsys
             runs.append(source.sample(CHATS, Sampling(n=1), 0, Path("responses")))
     assert runs[0] == runs[1] != runs[2]  # A response names the server's process.
     assert capsys.readouterr().out.count("generation starts over") == 1
+
+
+def test_a_changed_setting_that_gets_no_response_can_be_undone(server, sample_logged):
+    whole, _ = sample_logged()
+    server.replies = [BUSY]
+    with pytest.raises(NotReady):
+        sample_logged(seed=1)
+    assert sample_logged() == (whole, 0)
 
 
 def test_responses_of_another_model_are_not_stored(server, sample_logged):

@@ -279,8 +279,8 @@ def test_more_processes_than_gpus_are_rejected(train, monkeypatch):
 
 def test_an_earlier_releases_run_of_a_policy_with_its_base_eos_gets_a_warning(train, capsys):
     policy, manifest = str(save_base_eos_policy(Path("policy"))), Path("out/raft/made_from.json")
-    for is_earlier in (False, False, True):
-        if is_earlier:
+    for i, is_earlier in enumerate((False, False, True, True)):
+        if i == 2:
             manifest.write_text(manifest.read_text().replace("ends_turns", "unknown"))
         with pytest.raises(KeyboardInterrupt):
             train(policy=str(Path(policy).absolute()), say=interrupt_at("training on"))

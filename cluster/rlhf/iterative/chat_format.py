@@ -23,17 +23,22 @@ class ChatFormat:
         stop_ids: The tokens that end a response.
         missing: The text of each token that ends a turn, but that the checkpoint does not name as
             an EOS.
+        requested_ids: Those of them at which a server stops only on request. It knows the
+            tokenizer's EOS by itself.
     """
 
     fingerprint: str = ""
     stop_ids: Sequence[int] = ()
     missing: Sequence[str] = ()
+    requested_ids: Sequence[int] = ()
 
     @staticmethod
     def of(model: str, policy: PolicyTokenizer) -> ChatFormat:
         eos_ids = read_eos_ids(model)
-        missing = policy.tokenizer.convert_ids_to_tokens(sorted(policy.turn.end - {*eos_ids}))
-        return ChatFormat(policy.fingerprint, policy.list_stop_ids(eos_ids), missing)
+        missing_ids = sorted(policy.turn.end - {*eos_ids})
+        missing = policy.tokenizer.convert_ids_to_tokens(missing_ids)
+        requested_ids = [i for i in missing_ids if i != policy.tokenizer.eos_token_id]
+        return ChatFormat(policy.fingerprint, policy.list_stop_ids(eos_ids), missing, requested_ids)
 
     def to_request_fields(self) -> dict[str, Any]:
         """Return the nonstandard fields of vLLM and SGLang, and that of `transformers serve`."""

@@ -45,12 +45,18 @@ class Completion:
     Attributes:
         model: The name that the server reports, or "" if it reports none.
         knows_stop_tokens: Whether it has the field in which vLLM or SGLang names the stop token.
+        stop_token: The value of that field.
     """
 
     text: str
     finish_reason: str | None
     model: str
     knows_stop_tokens: bool
+    stop_token: Any
+
+    @property
+    def is_aborted(self) -> bool:
+        return self.finish_reason in FAILED_REASONS
 
 
 OnResult = Callable[[int, Completion | InvalidInput], object]
@@ -68,7 +74,6 @@ class CompletionClient:
     ) -> None:
         self._url, self._config, self._first_delay_s = url, config, first_delay_s
         self._say = say
-        self._proxy = _find_proxy(url)
         self.extra_fields = extra_fields
 
     def complete_all(
@@ -133,14 +138,9 @@ class CompletionClient:
                 continue
             if _is_success(status):
                 completion = self._parse(text)
-                if completion.finish_reason not in FAILED_REASONS:
-                    return completion
-                if attempt < self._config.retries:
+                if completion.is_aborted and attempt < self._config.retries:
                     continue
-                # The cause may be this request, which a rerun would send unchanged.
-                return InvalidInput(
-                    f"the generation server at {self._url} aborted a request: {why}"
-                )
+                return completion
             rejection = (
                 f"the generation server at {self._url} rejected a request for model "
                 f"{body['model']!r} with {why}"
@@ -175,21 +175,21 @@ class CompletionClient:
 
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[Post]:
-        """Connect with aiohttp, or with httpx if there is a SOCKS proxy, which aiohttp lacks."""
-        url, proxy, timeout_s = f"{self._url}/chat/completions", self._proxy, self._config.timeout_s
+        """Connect with aiohttp, which is much faster, or leave a proxy to httpx's rules."""
+        url, timeout_s = f"{self._url}/chat/completions", self._config.timeout_s
 
         async def post_with_httpx(body: Body) -> tuple[int, str]:
             response = await client.post(url, json=body)
             return response.status_code, response.text
 
         async def post_with_aiohttp(body: Body) -> tuple[int, str]:
-            async with session.post(url, json=body, proxy=proxy, allow_redirects=False) as reply:
+            async with session.post(url, json=body, allow_redirects=False) as reply:
                 content = await reply.read()
             return reply.status, content.decode(errors="replace")
 
-        if proxy and proxy.startswith("socks"):
+        if _may_need_proxy(url):
             limits = httpx.Limits(max_connections=None)
-            async with httpx.AsyncClient(proxy=proxy, timeout=timeout_s, limits=limits) as client:
+            async with httpx.AsyncClient(timeout=timeout_s, limits=limits) as client:
                 yield post_with_httpx
             return
         # The context trusts the same certificates as the requests that httpx sends to this server.
@@ -206,7 +206,8 @@ class CompletionClient:
             content = str(choice["message"]["content"] or "")
             model = str(response.get("model") or "")
             knows_stop_tokens = "stop_reason" in choice or "matched_stop" in choice
-            return Completion(content, choice["finish_reason"], model, knows_stop_tokens)
+            token = choice.get("stop_reason", choice.get("matched_stop"))
+            return Completion(content, choice["finish_reason"], model, knows_stop_tokens, token)
         raise ConfigError(
             f"the generation server at {self._url} returned no chat completion: {text!r:.300}; "
             "check that the server implements OpenAI's chat completions API"
@@ -217,13 +218,12 @@ def _is_success(status: int) -> bool:
     return 200 <= status < 300
 
 
-def _find_proxy(url: str) -> str | None:
-    """Return the environment's proxy for `url`, which aiohttp would look up for each request."""
+def _may_need_proxy(url: str) -> bool:
+    """Return whether the environment names a proxy from which `url` is not clearly exempt."""
     parts, proxies = urlsplit(url), getproxies()
-    proxy = proxies.get(parts.scheme) or proxies.get("all")
-    if not proxy or is_this_machine(parts.hostname or "") or proxy_bypass(parts.netloc):
-        return None
-    return proxy if "://" in proxy else f"http://{proxy}"
+    if parts.scheme not in proxies and "all" not in proxies:
+        return False
+    return not (is_this_machine(parts.hostname or "") or proxy_bypass(parts.netloc))
 
 
 def _reserve_connections(wanted: int, say: Say) -> int:

@@ -40,6 +40,8 @@ from cluster.types import Chat
 
 FIRST_RETRY_DELAY_S = 0.5
 """Seconds before the first retry of a request. It doubles with each attempt."""
+MAX_ABORTED_SHARE = 0.01
+"""The share of a stage's requests that a server may abort before it counts as broken."""
 START_REPORT_EVERY_S = 60.0
 MODEL, PORT = "{model}", "{port}"
 """Placeholders in `generation.command` for the policy and the server's port."""
@@ -198,7 +200,7 @@ class ServerGenerator(Generator):
         local = is_this_machine(httpx.URL(url).host)
         self._http = httpx.Client(timeout=config.timeout_s, trust_env=not local)
         self._client: CompletionClient | None = None
-        self._is_transformers_serve = self._knows_stop_tokens = False
+        self._is_transformers_serve = self._knows_stop_tokens = self._has_stopped = False
         self._warned_unverified = self._warned_unstopped = False
 
     @property
@@ -279,6 +281,8 @@ class ServerGenerator(Generator):
         self._prepare()
         served, verified = self._served, False
         rejected: dict[int, InvalidInput] = {}
+        aborted: list[int] = []
+        max_aborted = max(sampling.n, int(MAX_ABORTED_SHARE * total))
         progress = Progress(self._say, "generating: response", total, n_done)
 
         def requests() -> Iterator[tuple[int, Body]]:
@@ -300,9 +304,14 @@ class ServerGenerator(Generator):
             if isinstance(result, InvalidInput):
                 rejected[index] = result
                 return
+            if result.is_aborted:
+                aborted.append(index)
+                rejected[index] = self._skip_aborted(result, len(aborted), max_aborted)
+                return
             self._check_model_name(result.model or served, served)
             self._is_transformers_serve = result.model == f"{served}@main"
             self._knows_stop_tokens |= result.knows_stop_tokens or self._is_transformers_serve
+            self._has_stopped |= result.stop_token in self.chat_format.requested_ids
             # Verify only now, because some servers load a model on its first request. `transformers
             # serve` never echoes a name, and its /models route may list only its Hub cache.
             if not verified and not self._is_transformers_serve:
@@ -313,7 +322,7 @@ class ServerGenerator(Generator):
         def report() -> None:
             nonlocal n_done
             if verified:
-                self._warn_if_unstopped(client)
+                self._warn_if_unstopped(client, is_finished=False)
             if (now := len(responses.samples) + len(rejected)) > n_done:
                 n_done = now
                 progress.reach(n_done)
@@ -324,7 +333,20 @@ class ServerGenerator(Generator):
         except BaseException:
             self.free()
             raise
+        if verified:
+            self._warn_if_unstopped(client, is_finished=True)
         return [rejected[index] for index in sorted(rejected)]
+
+    def _skip_aborted(self, result: Completion, n_aborted: int, limit: int) -> InvalidInput:
+        """Skip a few aborted requests, because a rerun would send them unchanged."""
+        server = f"the generation server at {self._url}"
+        reason = f"finish_reason {result.finish_reason!r}"
+        if n_aborted > limit:
+            raise NotReady(
+                f"{server} aborted {n_aborted} requests in every attempt, with {reason}; check the "
+                "server, then rerun the command to resume"
+            )
+        return InvalidInput(f"{server} aborted a request, with {reason}")
 
     def _prepare(self) -> None:
         """Make the server ready for requests."""
@@ -337,9 +359,12 @@ class ServerGenerator(Generator):
             )
         return self._client
 
-    def _warn_if_unstopped(self, client: CompletionClient) -> None:
+    def _warn_if_unstopped(self, client: CompletionClient, is_finished: bool) -> None:
         field = "generation_config" if self._is_transformers_serve else "stop_token_ids"
         is_stopped = self._knows_stop_tokens and field in client.extra_fields
+        # A gateway can drop the field on its way to a server that knows it.
+        if is_finished and self.chat_format.requested_ids and not self._is_transformers_serve:
+            is_stopped = self._has_stopped
         if self.chat_format.missing and not is_stopped and not self._warned_unstopped:
             self._warned_unstopped = True
             self._say(

@@ -156,8 +156,10 @@ def _run_seed(
         )
         source.legacy_ids = start.legacy_ids
         source.chat_format = ChatFormat.of(start.model, start.tokenizer)
-        _warn_about_stored_responses(run.folder / name, source.chat_format, say)
-        made_from |= {ENDS_TURNS: True}
+        if _may_have_passed_turns(run.folder / name, source.chat_format):
+            _warn_about_stored_responses(run.folder / name, source.chat_format, say)
+        else:
+            made_from |= {ENDS_TURNS: True}
         score = pin_scorer(score, identity)
         training, evaluation = _split_prompts(config, main.seed, *start.prompts)
         loops_by_name = {
@@ -203,13 +205,17 @@ def _run_seed(
         )
 
 
+def _may_have_passed_turns(folder: Path, chat_format: ChatFormat) -> bool:
+    is_earlier = has_stages(folder) and ENDS_TURNS not in read_manifest(folder)
+    return is_earlier and bool(chat_format.missing)
+
+
 def _warn_about_stored_responses(folder: Path, chat_format: ChatFormat, say: Say) -> None:
-    if chat_format.missing and has_stages(folder) and ENDS_TURNS not in read_manifest(folder):
-        say(
-            "WARNING: This run was started by an earlier release, whose responses could run past "
-            f"{' or '.join(chat_format.missing)}, and it keeps those that it has stored. If the "
-            f"responses in {folder} go on with another turn, start a run with another `out`."
-        )
+    say(
+        "WARNING: This run was started by an earlier release, whose responses could run past "
+        f"{' or '.join(chat_format.missing)}, and it keeps those that it has stored. If the "
+        f"responses in {folder} go on with another turn, start a run with another `out`."
+    )
 
 
 def read_curve(path: Path) -> dict[str, list[Stage]]:

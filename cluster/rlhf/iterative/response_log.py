@@ -19,30 +19,36 @@ class ResponseLog:
         samples: The responses so far, including those that an earlier run stored.
     """
 
-    def __init__(self, samples: dict[int, Sample], file: BinaryIO | None = None) -> None:
-        self.samples, self._file = samples, file
+    def __init__(
+        self, samples: dict[int, Sample], file: BinaryIO | None = None, new_header: bytes = b""
+    ) -> None:
+        self.samples, self._file, self._new_header = samples, file, new_header
 
     def add(self, index: int, sample: Sample) -> None:
         self.samples[index] = sample
-        if self._file is not None:
-            row = {"index": index, "text": sample.text, "finished": sample.finished}
-            self._file.write(to_json_line(row).encode())
-            self._file.flush()
+        if self._file is None:
+            return
+        if self._new_header:  # Until now, undoing a mistyped setting would restore the responses.
+            self._file.truncate(0)
+            self._file.write(self._new_header)
+            self._new_header = b""
+        row = {"index": index, "text": sample.text, "finished": sample.finished}
+        self._file.write(to_json_line(row).encode())
+        self._file.flush()
 
 
 @contextmanager
 def open_response_log(path: Path, digest: str) -> Iterator[ResponseLog]:
-    """Open the log at `path` to add to it, and start it anew unless it has the same `digest`.
+    """Open the log at `path` to add to it. With another `digest`, the first response replaces it.
 
     `digest` must cover everything that the responses depend on.
     """
     header = to_json_line({"requests": digest}).encode()
     samples, size = _read(path, header)
     with path.open("ab") as file:
-        file.truncate(size)
-        if not size:
-            file.write(header)
-        yield ResponseLog(samples, file)
+        if size:
+            file.truncate(size)
+        yield ResponseLog(samples, file, b"" if size else header)
 
 
 def has_responses(path: Path) -> bool:
