@@ -10,8 +10,9 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
 from cluster.errors import InvalidInput, RewardError
 from cluster.integrations.origin_log import inform
@@ -44,7 +45,7 @@ class WaitLog:
         self._since = 0.0
         self._progress_at = self._asked_at = self._warned_at = self._logged_at = -math.inf
         self._has_warned = False
-        self._obstacle = ""
+        self._answer = ""
         self._watcher: threading.Thread | None = None
         self._probe: threading.Thread | None = None
 
@@ -98,10 +99,10 @@ class WaitLog:
             if now - max(since, self._asked_at) < FIRST_WARNING_S:
                 continue
             self._asked_at = now
-            stall = self._find_stall()
-            with self._lock:
-                if self._n_calls and self._since == since:
-                    self._report(stall)
+            if stall := self._find_stall():
+                self._warn(since, stall)
+            else:
+                self._note_work(since)
 
     def _find_stall(self) -> str:
         """Return why the service stands still, or "" if it does not, or not yet for long."""
@@ -113,41 +114,53 @@ class WaitLog:
         if idle_s < FIRST_WARNING_S:
             return ""
         is_long = idle_s >= 2 * FIRST_WARNING_S
-        obstacle = self._find_obstacle(self._client, is_long)
+        obstacle = self._ask(partial(_describe_obstacle, self._client, is_long))
         if obstacle or not is_long:
             return obstacle
         return f"{progress.cause}; {CHECK_STATUS}"
 
-    def _find_obstacle(self, client: Client, is_long: bool) -> str:
+    def _ask(self, question: Callable[[], str]) -> str:
         """Ask the service in another thread, because the question can hang like the calls."""
 
         def ask() -> None:
-            self._obstacle = _describe_obstacle(client, is_long)
+            self._answer = question()
 
         if self._probe is None or not self._probe.is_alive():
-            self._obstacle = f"it does not respond; {CHECK_STATUS}"
+            self._answer = f"it does not respond; {CHECK_STATUS}"
             self._probe = threading.Thread(target=ask, name="wait-log-probe", daemon=True)
             self._probe.start()
         self._probe.join(REASON_TIMEOUT_S)
-        return self._obstacle
+        return self._answer
 
-    def _report(self, stall: str) -> None:
-        now = time.monotonic()
-        waited_s = now - self._since
-        quiet_since = max(self._since, self._logged_at)
-        has_progressed = self._progress_at > quiet_since
-        is_line_due = now - quiet_since >= WARNING_INTERVAL_S
-        if stall and now - self._warned_at >= WARNING_INTERVAL_S:
+    def _warn(self, since: float, stall: str) -> None:
+        with self._lock:
+            now = time.monotonic()
+            if not self._is_waiting(since) or now - self._warned_at < WARNING_INTERVAL_S:
+                return
             self._warned_at = self._logged_at = now
             self._has_warned = True
             logger.warning(
                 "Waiting for %s, which has returned no reward for %.0f s: %s.",
-                *(self._service, waited_s, stall),
+                *(self._service, now - since, stall),
             )
-        elif has_progressed and is_line_due and not stall:
-            self._logged_at = now
-            line = f"Waiting for {self._service}, which is working: {waited_s:.0f} s so far."
-            inform(logger, line)
+
+    def _note_work(self, since: float) -> None:
+        quiet_since = max(since, self._logged_at)
+        if self._client is None or self._progress_at <= quiet_since:
+            return
+        if time.monotonic() - quiet_since < WARNING_INTERVAL_S:
+            return
+        # Any reply of a judge counts as progress, even one that its server has aborted.
+        outages = _describe_outages(self._client)
+        state = f"is retrying samples: {outages}" if outages else "is working"
+        with self._lock:
+            if self._is_waiting(since):
+                self._logged_at = time.monotonic()
+                waited_s = self._logged_at - since
+                inform(logger, f"Waited {waited_s:.0f} s for {self._service}, which {state}.")
+
+    def _is_waiting(self, since: float) -> bool:
+        return self._n_calls > 0 and self._since == since
 
 
 def _read_progress(client: Client) -> Progress:
@@ -166,10 +179,14 @@ def _describe_obstacle(client: Client, is_long: bool) -> str:
                 return "it is asleep until a client calls `wake`, as `reward-cluster wake` does"
         if not client.ready():
             return f"no replica is ready; {CHECK_STATUS}"
-        if not is_long:  # A reward may fail for some samples and score the others.
-            return ""
-        with suppress(RewardError):  # An earlier release does not report outages.
-            return "; ".join(request_reward_state(client, REASON_TIMEOUT_S).describe_outages())
     except Exception as error:  # Ray has many types for a lost process.
         return str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
-    return ""
+    # Until then, a reward that fails for some samples may be scoring the others.
+    return _describe_outages(client) if is_long else ""
+
+
+def _describe_outages(client: Client) -> str:
+    try:
+        return "; ".join(request_reward_state(client, REASON_TIMEOUT_S).describe_outages())
+    except Exception:  # An earlier release does not report outages.
+        return ""

@@ -17,6 +17,7 @@ from cluster.integrations.service import HookService
 from cluster.serving.http.app import build_http_app
 from cluster.serving.http.polled_requests import PolledRequests
 from cluster.serving.progress import Progress
+from cluster.serving.reward_state import RewardState
 
 CHATS = [("Hi", "Hello!")]
 CAUSE = "samples are waiting for the reward 'style'"
@@ -35,7 +36,9 @@ class HeldScorer(FakeScorer):
     async def report(self):
         self.n_reports += 1
         # A report from the future stays fresh, however slowly this test runs.
-        return [Progress(self.stalled_at or time.monotonic() + 600, CAUSE)]
+        judge = Progress(self.stalled_at or time.monotonic() + 600, CAUSE)
+        finished_rule = Progress.of([{"math": (1000, "")}], time.monotonic())
+        return [finished_rule, judge]
 
 
 @pytest.fixture(params=[False, True], ids=["sync", "async"])
@@ -79,6 +82,15 @@ def test_a_service_that_works_gets_no_warning(long_call, caplog):
     assert {(level, "which is working" in text) for level, text in list_lines(caplog)} == {
         ("INFO", True)
     }
+
+
+def test_replies_that_are_all_retried_do_not_count_as_work(long_call, caplog, monkeypatch):
+    state = RewardState(outages={"style": "finish_reason 'abort'"})
+    monkeypatch.setattr(wait_log, "request_reward_state", lambda *_: state)
+    with long_call():
+        until(lambda: list_lines(caplog))
+    assert "which is retrying samples: the reward 'style' is failing" in caplog.text
+    assert "is working" not in caplog.text
 
 
 def test_a_stall_gets_a_warning_with_its_cause_and_never_counts_as_work(long_call, caplog):

@@ -47,6 +47,7 @@ from cluster.serving.client.named_actors import CONTROL_GROUP
 from cluster.serving.deadline import Deadline
 from cluster.serving.names import APP
 from cluster.serving.parts import LINGER_S, iter_parts
+from cluster.serving.progress import find_slowest
 from cluster.serving.runtime.ray_jobs import exit_with_job
 from cluster.types import Chat, Conversation, ModelInfo, Phase, Score
 
@@ -388,7 +389,7 @@ class RewardClient:
     async def _read_progress(self) -> wire.Record:
         from cluster.serving.batching.waits import waits
 
-        at, cause = min(await waits.fetch_progress())
+        at, cause = find_slowest(await waits.fetch_progress())
         return {"idle_s": time.monotonic() - at, "cause": cause}
 
     async def _ping(self) -> wire.Record:

@@ -25,7 +25,12 @@ from pydantic_core import to_json
 from cluster.errors import InvalidInput
 from cluster.serving.client.http import polling
 from cluster.serving.parts import LINGER_S
-from cluster.serving.progress import DEFAULT_PATIENCE_S, MIN_CHECK_INTERVAL_S, Progress
+from cluster.serving.progress import (
+    DEFAULT_PATIENCE_S,
+    MIN_CHECK_INTERVAL_S,
+    Progress,
+    find_slowest,
+)
 from cluster.serving.runtime.cached_call import CachedCall
 
 ABANDONED_AFTER_S = 60.0
@@ -166,7 +171,8 @@ class PolledRequests:
             if poll.n_received is not None:
                 body |= {"finished": request.finished[poll.n_received :], **request.more}
             responding = Progress(time.monotonic(), polling.RESPONDING)
-            return _report(202, body, responding if poll.patience_s else min(self._progress))
+            progress = responding if poll.patience_s else find_slowest(self._progress)
+            return _report(202, body, progress)
         self._drop(poll)
         if request.task.cancelled():
             return None

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from cluster.serving.autoscaling.decision import label_job
+from cluster.serving.progress import DEFAULT_PATIENCE_S
 from cluster.serving.runs.job import DOCTOR_JOB, is_replaced_curve
 from cluster.serving.runs.summary import RunSummary
 from cluster.serving.runs.views import JOB_ACTIVE_S
@@ -74,7 +75,9 @@ def _measure_blockage_s(now: Snapshot) -> float:
     blocked_s = now.queue.oldest_s if now.queue else 0.0
     ends = [run.steps[-1].ended_at for run in now.runs if run.steps]
     if ends and any(now.has_samples.values()):
-        return max(blocked_s, now.epoch_s - max(ends))
+        # The samples may also be the first of a new job, hours after the others have ended.
+        silent_s = min(now.epoch_s - max(ends), DEFAULT_PATIENCE_S)
+        return max(blocked_s, silent_s)
     return blocked_s
 
 

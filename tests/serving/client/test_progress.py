@@ -144,6 +144,15 @@ async def test_the_client_applies_its_patience_for_a_service_that_does_not():
     assert service.elapsed_s == pytest.approx(70, abs=1)
 
 
+async def test_the_client_applies_its_patience_again_after_a_rollback():
+    service = Service(stalls_at=0, n=1)
+    call = asyncio.create_task(service.call(60))
+    await asyncio.sleep(15)
+    earlier = Service(stalls_at=0, n=1)
+    service.apps, service.ignores = earlier.apps, ["X-Reward-Patience-S"]
+    assert "no progress for 60 s: it is asleep" in (await call).message
+
+
 async def test_a_request_that_a_stalled_service_keeps_rejecting_is_given_up():
     service = Service(stalls_at=0, n=1, max_requests=1)
     first = asyncio.create_task(service.call(300))

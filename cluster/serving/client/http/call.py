@@ -359,9 +359,9 @@ class ScoreCall:
         return self._requests.split(divide_group)
 
     def _handle_progress(self, status: int, progress: Progress) -> None:
-        if progress.cause == RESPONDING:
-            self._polling.service_has_patience = True
-        else:
+        if not self._polling.token:  # A request that is sent again may reach another release.
+            self._polling.service_has_patience = progress.cause == RESPONDING
+        if progress.cause != RESPONDING:
             note_progress(self._url, progress)
         if status == 202 and self._polling.service_has_patience:
             # The report covers other callers' rewards too, so it must not end this call.
