@@ -144,8 +144,13 @@ def generate_at_60_tokens_per_s(n_first):
 
 @pytest.mark.parametrize(
     ("n_first", "failures", "n_requests", "within_s"),
-    [([16384], {}, 1, 280), ([1e9, 300], {}, 2, 420), ([1e9], {0: SUBSTITUTE}, 2, 850)],
-    ids=["longest", "lost", "hanging"],
+    [
+        ([16384], {}, 1, 280),
+        ([2 * 16384], {}, 2, 1000),
+        ([1e9, 300], {}, 2, 420),
+        ([1e9], {0: SUBSTITUTE}, 2, 1270),
+    ],
+    ids=["longest", "longest at half the rate", "lost", "hanging"],
 )
 def test_a_reply_has_the_time_for_its_token_limit_at_the_rate_of_the_others(
     n_first, failures, n_requests, within_s

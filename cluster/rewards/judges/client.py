@@ -160,8 +160,12 @@ class JudgeClient:
         finally:
             self._slots.release()
 
-    async def complete(self, messages: Sequence[Message], deadline: float) -> Completion:
+    async def complete(
+        self, messages: Sequence[Message], deadline: float, is_repeated: bool = False
+    ) -> Completion:
         """Request a completion, retrying transient failures until the monotonic `deadline`.
+
+        `is_repeated` says that an earlier reply to these messages was abandoned.
 
         Raises:
             NotReady: The server did not reply in time.
@@ -176,7 +180,7 @@ class JudgeClient:
             request = self._options | {"messages": sent}
             ticket = self._capacity.note_sent(self._slots.n_held)
             try:
-                async with self._timer.limit(deadline):
+                async with self._timer.limit(deadline, is_repeated):
                     status, headers, body = await self._post(request)
             except TimeoutError:
                 return self._abandon(ticket, deadline)

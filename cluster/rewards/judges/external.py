@@ -174,15 +174,15 @@ class ExternalBackend:
             )
         return error
 
-    async def _send_once(self, prompt: Prompt) -> Completion:
+    async def _send_once(self, prompt: Prompt, is_repeated: bool = False) -> Completion:
         deadline = time.monotonic() + self._config.timeout_s
-        return await self._client.complete(prompt.messages, deadline)
+        return await self._client.complete(prompt.messages, deadline, is_repeated)
 
     async def _send_until_ended(self, prompt: Prompt) -> Completion:
         """Send a prompt again if its reply does not end, because a request may also get lost."""
         began = time.monotonic()
         for n_attempts in range(1, MAX_ABANDONED + 1):
-            completion = await self._send_once(prompt)
+            completion = await self._send_once(prompt, is_repeated=n_attempts > 1)
             if not completion.is_abandoned:
                 return completion
             if n_attempts > 1 and time.monotonic() > began + THIRD_ATTEMPT_WITHIN_S:

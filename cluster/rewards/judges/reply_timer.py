@@ -22,7 +22,8 @@ MIN_WAIT_S = 200.0
 MIN_TOKENS_PER_S = 10.0
 """The slowest generation for which a reply has the time to reach its token limit."""
 MAX_SLOWDOWN = 1.5
-"""How much more slowly than the recent replies one may be generated."""
+"""How much more slowly than the recent replies one may be generated. A repeated request gets twice
+that time, because a long reply slows down as its context grows."""
 MAX_GENERATION_S = 1200.0
 MAX_ABANDONED = 3
 """How often a reply must fail to end, while the server answers others, to count as endless."""
@@ -72,7 +73,7 @@ class ReplyTimer:
             self._probing_since = None
 
     @asynccontextmanager
-    async def limit(self, deadline: float) -> AsyncIterator[None]:
+    async def limit(self, deadline: float, is_repeated: bool) -> AsyncIterator[None]:
         """Raise TimeoutError if the request in the block is not worth waiting for any more."""
         loop = asyncio.get_running_loop()
         sent_at = time.monotonic()
@@ -80,7 +81,7 @@ class ReplyTimer:
 
         def check() -> None:
             nonlocal timer
-            left_s = self._find_end(sent_at) - time.monotonic()
+            left_s = self._find_end(sent_at, is_repeated) - time.monotonic()
             if left_s < 0:
                 timeout.reschedule(loop.time())
                 return
@@ -111,21 +112,22 @@ class ReplyTimer:
         if self._probe is not None:
             self._probe.cancel()
 
-    def _find_end(self, sent_at: float) -> float:
+    def _find_end(self, sent_at: float, is_repeated: bool) -> float:
         if self.is_strict:
             return math.inf
         # The other replies show how long the server's queue is, and how long this judge reasons.
         longest_s = max((one.seconds for one in self._recent), default=0.0)
-        too_long_at = sent_at + max(self._estimate_wait_s(), 2 * longest_s)
+        too_long_at = sent_at + max(self._estimate_wait_s(is_repeated), 2 * longest_s)
         silent_at = max(sent_at, self.replied_at) + self._timeout_s
         return min(too_long_at, silent_at)
 
-    def _estimate_wait_s(self) -> float:
+    def _estimate_wait_s(self, is_repeated: bool) -> float:
         """Return the time in which a reply reaches its token limit, at the recent replies' rate."""
         n_tokens = sum(one.n_tokens for one in self._recent)
         seconds = sum(one.seconds for one in self._recent)
         recent_rate = n_tokens / seconds if seconds else 0.0
-        rate = max(MIN_TOKENS_PER_S, recent_rate / MAX_SLOWDOWN)
+        slowdown = 2 * MAX_SLOWDOWN if is_repeated else MAX_SLOWDOWN
+        rate = max(MIN_TOKENS_PER_S, recent_rate / slowdown)
         generation_s = min(self._max_tokens / rate, MAX_GENERATION_S)
         return max(MIN_WAIT_S, generation_s)
 
@@ -139,7 +141,7 @@ class ReplyTimer:
         if self._probing_since is None:
             self._probing_since = now
         # A probe counts as progress, so a server that answers nothing else must not get more.
-        wait_s = max(self._estimate_wait_s(), self._timeout_s)
+        wait_s = max(self._estimate_wait_s(is_repeated=True), self._timeout_s)
         if now > self._probing_since + MAX_ABANDONED * wait_s:
             return
         if self._probe is None or self._probe.done():
