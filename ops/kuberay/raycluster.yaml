@@ -35,15 +35,14 @@ spec:
             image: reward-cluster:0.8.0
             securityContext: *restricted
             env: &env
-              # A deleted worker serves until its replacement is ready, or for its grace period.
-              - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "590"}
-              - name: HF_TOKEN
+              - &hub_token
+                name: HF_TOKEN
                 valueFrom:
                   secretKeyRef: {name: reward-cluster, key: hf-token, optional: true}
-              - {name: HF_HOME, value: /models}
-              - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
+              - &hub_cache {name: HF_HOME, value: /models}
+              - &no_stats {name: RAY_USAGE_STATS_ENABLED, value: "0"}
               # Without a null URL, Ray still sends one report that says that reporting is off.
-              - {name: RAY_USAGE_STATS_REPORT_URL, value: "none:"}
+              - &no_report {name: RAY_USAGE_STATS_REPORT_URL, value: "none:"}
             volumeMounts: &mounts
               - {name: models, mountPath: /models}
             resources:
@@ -101,7 +100,16 @@ spec:
             - name: ray-worker
               image: reward-cluster:0.8.0
               securityContext: *restricted
-              env: *env
+              env: &service_env
+                - *hub_token
+                - *hub_cache
+                - *no_stats
+                - *no_report
+                # A deleted worker serves until its replacement is ready, or for this long.
+                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "590"}
+                # By default one log can take 3 GB. This also rotates the output of every actor.
+                - {name: RAY_ROTATION_MAX_BYTES, value: "33554432"}
+                - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
               volumeMounts: *mounts
               resources:
                 requests: {cpu: "4", memory: 32Gi, nvidia.com/gpu: 1, ephemeral-storage: 2Gi}
@@ -124,7 +132,7 @@ spec:
             - name: ray-worker
               image: reward-cluster:0.8.0
               securityContext: *restricted
-              env: *env
+              env: *service_env
               volumeMounts: *mounts
               resources:
                 requests: {cpu: "4", memory: 16Gi, ephemeral-storage: 2Gi}
