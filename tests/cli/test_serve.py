@@ -63,6 +63,7 @@ def run_for_error(arguments, env):
 def status(env):
     done = run(["status", "--once", "--json", "--interval=0.1"], env)
     assert done.returncode == 0, done.stderr
+    assert "INFO" not in done.stderr
     return json.loads(done.stdout.splitlines()[-1])
 
 

@@ -21,6 +21,7 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -109,7 +110,13 @@ def join(
         _init_on_cluster(resolved, options)
     if quiet:
         atexit.register(_leave_at_exit)  # A trainer may still need Ray in its own exit handlers.
-        logging.getLogger("ray.serve").setLevel(logging.ERROR)
+        _hide_serve_messages()
+
+
+def _hide_serve_messages() -> None:
+    with suppress(ImportError):
+        import_module("ray.serve")  # Its first import would reset the level.
+    logging.getLogger("ray.serve").setLevel(logging.ERROR)
 
 
 def _init_on_cluster(address: str, options: Mapping[str, Any]) -> None:
