@@ -12,6 +12,7 @@ from cluster.rlhf.config import DpoRun
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "ops" / "docs"
+OTHER_PAGES = ["README.md", ".github/CONTRIBUTING.md", "tests/release/corrections.md"]
 
 
 def without_code(page):
@@ -19,10 +20,14 @@ def without_code(page):
 
 
 @pytest.mark.parametrize(
-    "page", [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))], ids=lambda page: page.name
+    "page",
+    [*(ROOT / name for name in OTHER_PAGES), *sorted(DOCS.rglob("*.md"))],
+    ids=lambda page: page.name,
 )
 def test_file_links_resolve(page):
     targets = re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", without_code(page))
+    # MkDocs rejects a Markdown link to a file outside the manual, so such a link is HTML.
+    targets += re.findall(r'<a href="([^"#:]+)', without_code(page))
     assert [one for one in targets if not (page.parent / one).exists()] == []
 
 

@@ -9,6 +9,7 @@ The corpus is in `tests/support/behaviour`. The folder `behaviour` next to this 
 
 At a release, rename the changelog's heading "Unreleased", add the release to `COMMITS`, and run
 `record.py VERSION COMMIT` and then `record.py`. Its commit is HEAD until it has been published.
+Move the previous release's corrected rewards from the changelog to `corrections.md` in this folder.
 After adding a case, record every release again, oldest first.
 """
 
@@ -32,6 +33,7 @@ COMMITS = {
 }
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
+CORRECTIONS = Path(__file__).with_name("corrections.md")
 RECORDS = read_records(FOLDER)
 CHANGES = tomllib.loads((FOLDER / "changes.toml").read_text("utf-8"))
 HOW_TO_ACCEPT = """
@@ -50,10 +52,12 @@ def matches(pattern, name):
 
 
 def find_version(change):
-    """Return the release whose section of the changelog describes a change."""
-    sections = re.split(r"(?m)^## ", CHANGELOG.read_text("utf-8"))
+    """Return the release whose section of the changelog, or of its archive, describes a change."""
+    texts = [path.read_text("utf-8") for path in (CHANGELOG, CORRECTIONS)]
+    sections = [section for text in texts for section in re.split(r"(?m)^## ", text)]
     found = [s.split()[0].lower() for s in sections if change["changelog"] in " ".join(s.split())]
-    assert len(found) == 1, f"{change['changelog']!r} must be in one section of the changelog"
+    places = f"{CHANGELOG.name} or {CORRECTIONS.name}"
+    assert len(found) == 1, f"{change['changelog']!r} must be in one section of {places}"
     return found[0]
 
 
