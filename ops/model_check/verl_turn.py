@@ -6,6 +6,10 @@ A step has 5,120 samples of 1,000 tokens. The turn includes verl's real queue, d
 calls to wake and to sleep. The eight GPUs are simulated, so no weights are copied.
 """
 
+# A turn took 1.26 times as long as the plain call. About 7 of its 24 s were in verl's queue and
+# other work around the scoring. This is the median of three rounds on 2 cores of an Intel Xeon at
+# 2.0 GHz, which the trainer's side and the whole service shared (2026-12-31).
+
 import sys
 import tempfile
 import time
