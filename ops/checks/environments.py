@@ -3,9 +3,9 @@
 Usage: python ops/environments.py [--check] [ENVIRONMENT ...]
 
 Creates one environment per trainer (its pins, without GPU packages) and one with the newest
-versions. Runs TESTS in each and updates its row in PAGE. With --check, it leaves PAGE alone,
-also runs ENGINE_TESTS on the newest versions, and exits with status 1 if a test fails. PYTHON and
-TORCH_SPEC work as in ops/setup.
+versions. Runs TESTS in each and, if they pass, updates its row in PAGE. With --check, it leaves
+PAGE alone, and also runs ENGINE_TESTS on the newest versions. The exit status is 1 if a test fails.
+PYTHON and TORCH_SPEC work as in ops/setup.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ TESTS = {
     "test_a_rolling_update_drops_no_request_and_no_call_mixes_models",
     "names": "tests/test_ray_names.py",
 }
-"""The test that fills each column of the table."""
+"""The tests that must pass in an environment for the page to list its versions."""
 ENGINE_TESTS = (
     "tests/oldest/check_architectures.py",
     "tests/engine/test_transformers_attention.py",
@@ -75,8 +75,8 @@ def check(name: str) -> bool:
     return subprocess.call(command, cwd=ROOT, env=env) == 0
 
 
-def row(name: str) -> str:
-    """Run TESTS in a new environment and return its table row: versions, then results."""
+def record(name: str) -> bool:
+    """Return whether TESTS pass in a new environment, and if so, write its versions to PAGE."""
     python, env = build(name), os.environ | VARIABLES
     versions = subprocess.check_output([python, "-c", VERSIONS], env=env, text=True).split()
     command = [python, "-m", "pytest", "-rA", "--tb=short", *TESTS.values()]
@@ -88,11 +88,16 @@ def row(name: str) -> str:
         sys.exit(f"{name}: pytest ran no tests\n{process.stdout}")
     results = re.findall(r"^(PASSED|FAILED|ERROR) (\S+)", process.stdout, re.M)
 
-    def cell(test: str) -> str:
-        outcomes = {outcome for outcome, test_id in results if test_id.startswith(test)}
-        return "yes" if outcomes == {"PASSED"} else "no"
+    def has_passed(test: str) -> bool:
+        return {outcome for outcome, test_id in results if test_id.startswith(test)} == {"PASSED"}
 
-    return f"| {' | '.join([name, *versions, *map(cell, TESTS.values())])} |"
+    if failed := [subject for subject, test in TESTS.items() if not has_passed(test)]:
+        print(f"{name}: these tests did not pass: {', '.join(failed)}", flush=True)
+        return False
+    line = f"| {' | '.join([name, *versions])} |"
+    print(line, flush=True)
+    PAGE.write_text(re.sub(rf"^\| {re.escape(name)} \| 3\..*$", line, PAGE.read_text(), flags=re.M))
+    return True
 
 
 def main() -> None:
@@ -100,14 +105,9 @@ def main() -> None:
     names = [word for word in sys.argv[1:] if word != "--check"] or list(PINS)
     if unknown := set(names) - set(PINS):
         sys.exit(f"unknown environment {min(unknown)!r}; choose from {', '.join(PINS)}")
-    if "--check" in sys.argv:
-        failed = [name for name in names if not check(name)]
-        sys.exit(f"tests failed in: {', '.join(failed)}" if failed else 0)
-    for name in names:
-        line = row(name)
-        print(line, flush=True)
-        page = re.sub(rf"^\| {re.escape(name)} \| 3\..*$", line, PAGE.read_text(), flags=re.M)
-        PAGE.write_text(page)
+    passes = check if "--check" in sys.argv else record
+    failed = [name for name in names if not passes(name)]
+    sys.exit(f"tests failed in: {', '.join(failed)}" if failed else 0)
 
 
 if __name__ == "__main__":
