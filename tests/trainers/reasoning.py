@@ -11,9 +11,9 @@ from support.serving import until
 from trainers import reference, toy
 from trainers.runs import Run
 from trainers.service import REPOSITORY, Service, kill_with_children
-from trainers.under_run import GUIDE
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+GUIDE = (REPOSITORY / "ops/docs/clusters.md").read_text()
 TEMPLATE = toy.TEMPLATE.replace("assistant\n", "assistant\n<think>\n")
 ENDLESS = "Hm, "
 WORDS = (ENDLESS, "Easy.", "</think>", "It is ")
@@ -66,7 +66,7 @@ class ReasoningRun(Run):
         super().__init__(Service(folder, stack), "reasoning", words=WORDS, template=TEMPLATE)
         write_successors(self.folder / "policy")
         self.env = env
-        config = yaml.safe_load(re.search(r"(?s)# rewards.yaml\n(.*?)```", GUIDE)[1])
+        config = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", GUIDE)[1])
         config["engine"] |= {"model": "tiny", "device": "cpu", "dtype": "float32"}
         config["engine"]["token_budget"] = 2048
         (self.folder / "rewards.yaml").write_text(yaml.safe_dump(config))
