@@ -1,4 +1,4 @@
-"""Measure how each architecture is scored and write the tables of supported-models.md.
+"""Measure how each architecture is scored and write the table of supported-models.md.
 
 Usage: python ops/architectures_page.py
 
@@ -31,7 +31,25 @@ from cluster.lab.bench.machine import describe_machine  # noqa: E402
 
 THREADS = 1
 """The torch thread count. The test models are too small to benefit from a second thread."""
-TITLES = "models", "float32", "bfloat16", "prefix cache", "reason if not packed"
+TITLES = "models", "forward pass", "prefix cache", "reason if not packed"
+REASONS = {
+    "bidirectional attention": "Its attention is bidirectional.",
+    "RoPE scaling depends": "Its RoPE scaling depends on the longest chat of a batch.",
+    "extra keyword arguments": "It does not pass extra keyword arguments to its attention.",
+    "custom attention mask": "It has a custom attention mask.",
+    "hidden states differ|packed forward pass fails": "It fails the self-check.",
+    "packed attention runs in": "Some or all of its layers do not use packed attention.",
+    "neither a decoder": "It is neither a decoder with a `score` head nor a supported encoder.",
+    "encoder-decoder": "It is an encoder-decoder model.",
+}
+"""The page's wording for the engine's reasons, whose details apply only to the test models."""
+EXCEPTIONS = {
+    "gemma3_bidirectional": "with bidirectional attention",
+    "phi3_longrope": "with LongRoPE",
+    "qwen2_moe_window": "with a sliding window",
+    "falcon_alibi": "with ALiBi",
+}
+"""The page's wording for the variants whose result differs from that of their family."""
 Variant = tuple[str, dict[str, Any]]
 """A Transformers config class and its arguments in addition to SMALL. Windows, RoPE scaling and
 soft caps are set low enough for the test chats to exceed them."""
@@ -268,22 +286,25 @@ WITHOUT_CLASSIFIER: dict[str, Variant] = {
     "xglm": variant_of("XGLMConfig", d_model=32, ffn_dim=64, num_layers=2, attention_heads=4),
 }
 """Architectures for which Transformers has only a language model."""
-GROUPS: dict[str, dict[str, Variant]] = {
-    "Llama-style decoders": LLAMA_LIKE,
-    "Gemma, Phi and others with rotary positions": GEMMA_AND_PHI,
-    "Mixtures of experts, latent attention": WITH_EXPERTS,
-    "Linear attention and state spaces": RECURRENT,
-    "Learned positions, ALiBi, older decoders": LEARNED_POSITIONS_OR_ALIBI,
-    "Language models without a classifier in transformers": WITHOUT_CLASSIFIER,
-    "Unsupported classifiers": NO_DECODERS,
-}
 VARIANTS: dict[str, Variant] = {
-    name: variant for group in GROUPS.values() for name, variant in group.items()
+    **LLAMA_LIKE,
+    **GEMMA_AND_PHI,
+    **WITH_EXPERTS,
+    **RECURRENT,
+    **LEARNED_POSITIONS_OR_ALIBI,
+    **WITHOUT_CLASSIFIER,
+    **NO_DECODERS,
 }
 
 
 def measure(name: str) -> tuple[str, ...]:
-    """Score a variant and return its table cells. Raise AssertionError if a reward is wrong."""
+    """Score a variant, and raise AssertionError if a reward is wrong.
+
+    Returns:
+        Its forward pass in float32 and in bfloat16, whether it has a prefix cache, and the reason
+        why it is not packed.
+    """
+    print(name, file=sys.stderr)
     cells, cached, why = [], [], ""
     with TemporaryDirectory() as folder:
         save_random(Path(folder), *VARIANTS[name])
@@ -311,31 +332,46 @@ def table_line(cells: Sequence[str]) -> str:
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 
-def table(title: str, group: dict[str, Variant]) -> str:
-    """Measure a group of variants and return its section, in which equal results share a row."""
-    names_by_result: dict[tuple[str, ...], list[str]] = {}
-    for name in group:
-        print(name, file=sys.stderr)
-        names_by_result.setdefault(measure(name), []).append(name)
-    lines = [f"### {title}", "", table_line(TITLES), table_line(["---"] * len(TITLES))]
-    for result, names in names_by_result.items():
-        lines.append(table_line([", ".join(names), *result]))
+def describe(result: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the table cells for a result of `measure`."""
+    float32, bfloat16, cached, why = result
+    forward = float32 if float32 == bfloat16 else f"float32: {float32}; bfloat16: {bfloat16}"
+    reason = next((text for pattern, text in REASONS.items() if re.search(pattern, why)), why)
+    return forward, cached, reason
+
+
+def table(results: dict[str, tuple[str, ...]]) -> str:
+    """Return a table in which the families with equal results share a row.
+
+    A variant is listed only if its result differs from that of its family's first variant.
+    """
+    usual: dict[str, tuple[str, ...]] = {}
+    labels_by_cells: dict[tuple[str, ...], set[str]] = {}
+    for name, (config, _) in VARIANTS.items():
+        label = family = config.removesuffix("Config").removesuffix("Text")
+        cells = describe(results[name])
+        if usual.setdefault(family, cells) != cells:
+            label = f"{family} {EXCEPTIONS.get(name, f'as in `{name}`')}"
+        labels_by_cells.setdefault(cells, set()).add(label)
+    lines = [table_line(TITLES), table_line(["---"] * len(TITLES))]
+    for cells in sorted(labels_by_cells, key=lambda cells: (not cells[1], cells[0] == "rejected")):
+        lines.append(table_line([", ".join(sorted(labels_by_cells[cells], key=str.lower)), *cells]))
     return "\n".join([*lines, ""])
 
 
 def matrix() -> str:
-    """Measure all variants and return the page's tables, preceded by the machine and the date."""
+    """Measure all variants and return the page's table, preceded by the machine and the date."""
     machine = describe_machine(torch.device("cpu"))
     head = (
         f"`python ops/architectures_page.py`, {machine['date']}, {machine['device']}, "
         f"{THREADS} thread, torch {machine['torch']},\ntransformers {machine['transformers']}.\n"
     )
-    return "\n".join([head, *(table(title, group) for title, group in GROUPS.items())])
+    return "\n".join([head, table({name: measure(name) for name in VARIANTS})])
 
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
     torch.set_num_threads(THREADS)
-    tables = matrix()
+    content = matrix()
     head, rest = PAGE.read_text().split(BEGIN)
-    PAGE.write_text(f"{head}{BEGIN}\n{tables}\n{END}{rest.split(END)[1]}")
+    PAGE.write_text(f"{head}{BEGIN}\n{content}\n{END}{rest.split(END)[1]}")
