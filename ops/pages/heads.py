@@ -49,17 +49,20 @@ def build_table(source: Path) -> str:
     lines = [
         f"`python ops/heads_page.py`, {machine['date']}, {machine['device']}, torch "
         f"{machine['torch']}, transformers {machine['transformers']}.\n",
-        "| model or trainer | class in config.json | `head` | float32 | bfloat16 |",
-        "|---|---|---|---|---|",
+        "| model or trainer | class in config.json | `head` |",
+        "|---|---|---|",
     ]
+    worst = dict.fromkeys(TOLERANCES, 0.0)
     for name, family in FAMILIES.items():
         print(name, file=sys.stderr)
         with TemporaryDirectory() as scratch:
             folder = save_family(Path(scratch) / "model", source, family)
-            cells = [f"{measure_error(folder, family, dtype):.1g}" for dtype in TOLERANCES]
+            for dtype in TOLERANCES:
+                worst[dtype] = max(worst[dtype], measure_error(folder, family, dtype))
         head = f"`{family.named}`" if family.named else "detected"
-        lines.append(f"| {name} | `{family.architecture}` | {head} | {' | '.join(cells)} |")
-    return "\n".join([*lines, ""])
+        lines.append(f"| {name} | `{family.architecture}` | {head} |")
+    errors = " and ".join(f"{error:.1g} in {dtype}" for dtype, error in worst.items())
+    return "\n".join([*lines, "", f"The largest error of any family is {errors}.", ""])
 
 
 if __name__ == "__main__":
