@@ -4,11 +4,12 @@ Usage: python ops/architectures_page.py
 
 Creates about a hundred small random checkpoints, scores them in each dtype and numerics mode, and
 compares the results with Transformers (see tests/support/architectures.py). Any mismatch aborts the
-run and leaves the page unchanged. The test suite checks a few of the architectures.
+run and leaves the page and RESULTS unchanged. The test suite checks a few of the architectures.
 """
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 import warnings
@@ -21,6 +22,8 @@ import torch
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "ops" / "docs" / "supported-models.md"
+RESULTS = ROOT / "tests" / "engine" / "architectures.json"
+"""What `measure` gave for each variant. The page summarizes it, and the tests compare with it."""
 BEGIN, END = "<!-- matrix: begin -->\n", "<!-- matrix: end -->\n"
 sys.path.insert(0, str(ROOT / "tests"))
 
@@ -359,19 +362,32 @@ def table(results: dict[str, tuple[str, ...]]) -> str:
     return "\n".join([*lines, ""])
 
 
-def matrix() -> str:
-    """Measure all variants and return the page's table, preceded by the machine and the date."""
+def read_results() -> dict[str, tuple[str, ...]]:
+    """Return the recorded result of each variant."""
+    return {name: tuple(result) for name, result in json.loads(RESULTS.read_text()).items()}
+
+
+def write_results(results: dict[str, tuple[str, ...]]) -> None:
+    """Record the results, with one line for each variant."""
+    lines = [f"  {json.dumps(name)}: {json.dumps(result)}" for name, result in results.items()]
+    RESULTS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def matrix(results: dict[str, tuple[str, ...]]) -> str:
+    """Return the page's table, preceded by the machine and the date."""
     machine = describe_machine(torch.device("cpu"))
     head = (
         f"`python ops/architectures_page.py`, {machine['date']}, {machine['device']}, "
         f"{THREADS} thread, torch {machine['torch']},\ntransformers {machine['transformers']}.\n"
     )
-    return "\n".join([head, table({name: measure(name) for name in VARIANTS})])
+    return "\n".join([head, table(results)])
 
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
     torch.set_num_threads(THREADS)
-    content = matrix()
+    measured = {name: measure(name) for name in VARIANTS}
+    write_results(measured)
+    content = matrix(measured)
     head, rest = PAGE.read_text().split(BEGIN)
     PAGE.write_text(f"{head}{BEGIN}\n{content}\n{END}{rest.split(END)[1]}")

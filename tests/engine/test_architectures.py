@@ -1,6 +1,5 @@
 """A model is packed only if it passes the self-check, and the docs match the results."""
 
-import re
 import runpy
 from dataclasses import replace
 from pathlib import Path
@@ -16,12 +15,7 @@ from cluster.engine.self_checks import packing, reduced_model, trials
 from cluster.errors import ModelRefused
 
 SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "pages" / "architectures.py")
-PAGE = SCRIPT["PAGE"].read_text()
-ROWS = {
-    name: f"| {name} |{cells}"
-    for names, cells in re.findall(r"(?m)^\| (.+?) \|(.*)", PAGE)
-    for name in names.split(", ")
-}
+RESULTS = SCRIPT["read_results"]()
 QUICK_VARIANTS = ["llama", "qwen2", "mistral_window", "gemma2", "gpt_oss", "qwen3_next", "t5"]
 SLOW_VARIANTS = [
     "llama_rope_dynamic",
@@ -39,14 +33,15 @@ SLOW_VARIANTS += ["granite", "falcon", "gpt_neo_local", "gptj", "nemotron"]
 def test_an_architecture_matches_transformers_and_its_row_in_the_docs(name):
     """The page's script also checks the accuracy and the batch invariance of the rewards."""
     torch.set_num_threads(SCRIPT["THREADS"])
-    row = SCRIPT["table_line"]([name, *SCRIPT["measure"](name)])
-    if "alone in `invariant`" in row and row != ROWS[name]:
+    result = SCRIPT["measure"](name)
+    if any("alone in `invariant`" in cell for cell in result) and result != RESULTS[name]:
         skip_if_blas_rounds_by_row_position()
-    assert row == ROWS[name]
+    assert result == RESULTS[name]
 
 
 def test_the_page_has_every_variant():
-    assert [name for name in SCRIPT["VARIANTS"] if name not in ROWS] == []
+    assert RESULTS.keys() == SCRIPT["VARIANTS"].keys()
+    assert SCRIPT["table"](RESULTS) in SCRIPT["PAGE"].read_text()
 
 
 def test_a_config_without_a_maximum_length_requires_max_tokens(tmp_path):

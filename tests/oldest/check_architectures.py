@@ -11,10 +11,7 @@ from support.scoring import load_engine, rewards
 from cluster.errors import ModelRefused
 
 SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "pages" / "architectures.py")
-ROWS = [line.split(" | ") for line in SCRIPT["PAGE"].read_text().splitlines()]
-DOCUMENTED = {
-    name: row[1] for row in ROWS if len(row) > 1 for name in row[0].removeprefix("| ").split(", ")
-}
+DOCUMENTED = {name: result[0] for name, result in SCRIPT["read_results"]().items()}
 """How each variant is scored in float32 on the newest Transformers."""
 VARIANTS = {name: v for name, v in SCRIPT["VARIANTS"].items() if hasattr(transformers, v[0])}
 del VARIANTS["qwen3_5_with_vision"]  # This Transformers cannot build its classifier.
