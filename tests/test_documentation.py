@@ -12,7 +12,8 @@ from cluster.rlhf.config import DpoRun
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "ops" / "docs"
-OTHER_PAGES = ["README.md", ".github/CONTRIBUTING.md", "tests/release/corrections.md"]
+OTHER_PAGES = [ROOT / "README.md", *sorted(ROOT.glob(".github/*.md"))]
+OTHER_PAGES += [ROOT / "tests/release/corrections.md"]
 
 
 def without_code(page):
@@ -20,9 +21,7 @@ def without_code(page):
 
 
 @pytest.mark.parametrize(
-    "page",
-    [*(ROOT / name for name in OTHER_PAGES), *sorted(DOCS.rglob("*.md"))],
-    ids=lambda page: page.name,
+    "page", [*OTHER_PAGES, *sorted(DOCS.rglob("*.md"))], ids=lambda page: page.name
 )
 def test_file_links_resolve(page):
     targets = re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", without_code(page))
