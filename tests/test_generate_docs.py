@@ -68,6 +68,12 @@ def test_a_long_description_of_a_setting_gets_a_heading(generator):
     assert f"### `bos`\n\n{field.help}" in block
 
 
+def test_a_description_that_two_settings_share_appears_once(generator):
+    block = generator["render_block"]("settings: rewards")
+    assert block.count("Give 0 unless the response contains reasoning") == 1
+    assert "| `false` | The same as `rule.math.require_reasoning`. |" in block
+
+
 def test_an_option_is_shared_only_by_the_commands_in_which_it_means_the_same(generator):
     block = generator["render_block"]("commands")
     sections = dict(re.findall(r"(?ms)^## (.*?)\n(.*?)(?=^## |\Z)", block))

@@ -21,13 +21,18 @@ def render_commands() -> str:
     context = click.Context(main)
     commands = {name: main.get_command(context, name) for name in COMMANDS}  # type: ignore[attr-defined]
     shared = _find_shared_options(list(commands.values()))
-    sections = []
+    configurable = ", ".join(f"`{name}`" for name, each in commands.items() if _has_settings(each))
+    sections = [f"These commands also take their [settings](settings.md) as flags: {configurable}."]
     for name, command in commands.items():
         sections.append(_render_command(name, command, shared))
         if isinstance(command, click.Group):
             sections.append(_render_subcommands(name, command))
     sections += ["## Shared options", _render_options(shared)]
     return "\n\n".join(sections)
+
+
+def _has_settings(command: click.Command) -> bool:
+    return any(isinstance(each, SettingOption) for each in command.params)
 
 
 def _list_options(command: click.Command) -> dict[str, str]:
@@ -80,8 +85,6 @@ def _render_command(name: str, command: click.Command, shared: dict[str, str]) -
     listed = ", ".join(f"`{flags}`" for flags in options if flags not in own)
     if listed:
         lines.append(f"[Shared options](#shared-options): {listed}.")
-    if any(isinstance(each, SettingOption) for each in command.params):
-        lines.append("Each of the command's [settings](settings.md) is also a flag.")
     return "\n".join(lines).strip()
 
 
