@@ -358,7 +358,8 @@ def table(results: dict[str, tuple[str, ...]]) -> str:
         labels_by_cells.setdefault(cells, set()).add(label)
     lines = [table_line(TITLES), table_line(["---"] * len(TITLES))]
     for cells in sorted(labels_by_cells, key=lambda cells: (not cells[1], cells[0] == "rejected")):
-        lines.append(table_line([", ".join(sorted(labels_by_cells[cells], key=str.lower)), *cells]))
+        labels = sorted(labels_by_cells[cells], key=str.lower)
+        lines.append(table_line([", ".join(labels), *cells]))
     return "\n".join([*lines, ""])
 
 
