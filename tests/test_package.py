@@ -168,7 +168,7 @@ def test_an_old_path_still_runs_as_a_program():
 
 
 def test_the_tour_of_one_request_names_functions_that_exist():
-    page = (ROOT / ".github/INTERNALS.md").read_text()
+    page = (ROOT / "ops/docs/architecture.md").read_text()
     rows = re.findall(r"^\|[^|]*\| (`[A-Z]\w+\.\w.*?) \| `(\S+)\.py` \|", page, re.M)
     assert len(rows) > 15
     for functions, path in rows:
