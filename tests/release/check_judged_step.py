@@ -54,9 +54,10 @@ def read_samples():
     for i, (prompt, response) in enumerate(islice([*turns, *turns], N_SAMPLES)):
         is_right = i % 8 < 5
         sample = SimpleNamespace(is_right=is_right, fields={"answer": str(i + 7), "number": i})
+        ending = f"The sum is \\boxed{{{i + 8 - is_right}}}."
         sample.chat = [
             {"role": "user", "content": f"{prompt} What is {i} + 7?".strip()},
-            {"role": "assistant", "content": f"{response} \\boxed{{{i + 8 - is_right}}}".strip()},
+            {"role": "assistant", "content": f"{response}\n\n{ending}".strip()},
         ]
         samples.append(sample)
     return samples
