@@ -338,3 +338,12 @@ def test_connections_per_client_are_limited(front):
                 stack.enter_context(socket.create_connection(front.address, 60))
         assert front.status() != "200"
     until(lambda: front.status() == "200")
+
+
+@pytest.mark.parametrize(
+    "path",
+    sorted((OPS.parent / "cluster/assets/configs").glob("serve*.yaml")),
+    ids=lambda path: path.name,
+)
+def test_a_packaged_service_needs_no_key_to_start(path):
+    assert yaml.safe_load(path.read_text())["http_options"]["host"] == "127.0.0.1"
