@@ -1,5 +1,9 @@
 """Compare an encoder model's throughput with the length-sorted Transformers pipeline."""
 
+# With cross-encoder/ms-marco-MiniLM-L6-v2 and the pipeline at its best batch size, `invariant`
+# reaches 0.97 times the pipeline's throughput, and `fast` 1.23 times (AMD EPYC with AVX512-BF16,
+# 2 cores).
+
 import argparse
 import time
 from functools import partial
