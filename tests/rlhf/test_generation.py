@@ -148,10 +148,10 @@ def test_an_aborted_response_is_requested_again_and_at_last_skipped(server, n_ab
 
 def test_a_server_that_begins_to_abort_stops_the_stage_and_loses_nothing(server, sample_logged):
     server.replies = [echo_seed, said("Ye", finish_reason="abort")]
-    with pytest.raises(NotReady, match="aborted 3 requests"):
-        sample_logged()
+    with pytest.raises(NotReady, match="aborted 17 requests"):
+        sample_logged(n=8)
     server.replies = [echo_seed]
-    assert sample_logged()[1] == 5
+    assert sample_logged(n=8)[1] == 23
 
 
 @pytest.mark.parametrize(("stop_reason", "n_warnings"), [(None, 1), (4, 0)])
@@ -162,6 +162,8 @@ def test_a_gateway_that_drops_the_stop_tokens_gets_a_warning(
     source = generator(url=server.url)
     source.chat_format = ChatFormat("", [1, 4], ["<|eot_id|>"], [4])
     texts(source)
+    assert "WARNING" not in capsys.readouterr().out, "a few responses may all be cut off"
+    source.sample(CHATS, Sampling(n=8), 0)
     assert capsys.readouterr().out.count("may run past") == n_warnings
 
 

@@ -40,6 +40,8 @@ from cluster.types import Chat
 
 FIRST_RETRY_DELAY_S = 0.5
 """Seconds before the first retry of a request. It doubles with each attempt."""
+MIN_EVIDENCE = 16
+"""Fewer aborted or unstopped responses than this say nothing about the server."""
 MAX_ABORTED_SHARE = 0.01
 """The share of a stage's requests that a server may abort before it counts as broken."""
 START_REPORT_EVERY_S = 60.0
@@ -281,8 +283,9 @@ class ServerGenerator(Generator):
         self._prepare()
         served, verified = self._served, False
         rejected: dict[int, InvalidInput] = {}
+        n_stored = len(responses.samples)
         aborted: list[int] = []
-        max_aborted = max(sampling.n, int(MAX_ABORTED_SHARE * total))
+        max_aborted = max(MIN_EVIDENCE, sampling.n, int(MAX_ABORTED_SHARE * total))
         progress = Progress(self._say, "generating: response", total, n_done)
 
         def requests() -> Iterator[tuple[int, Body]]:
@@ -333,7 +336,7 @@ class ServerGenerator(Generator):
         except BaseException:
             self.free()
             raise
-        if verified:
+        if len(responses.samples) - n_stored >= MIN_EVIDENCE:
             self._warn_if_unstopped(client, is_finished=True)
         return [rejected[index] for index in sorted(rejected)]
 
