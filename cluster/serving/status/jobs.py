@@ -7,12 +7,13 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from cluster.serving.autoscaling.decision import label_job
-from cluster.serving.progress import DEFAULT_PATIENCE_S
 from cluster.serving.runs.job import DOCTOR_JOB, is_replaced_curve
 from cluster.serving.runs.summary import RunSummary
 from cluster.serving.runs.views import JOB_ACTIVE_S
 from cluster.serving.status.snapshots import Snapshot
 
+MAX_BLOCKED_S = 3600.0
+"""How long a job without a result is taken to be waiting for a reward that has samples."""
 N_RECENT_PAUSES = 8
 
 
@@ -76,7 +77,7 @@ def _measure_blockage_s(now: Snapshot) -> float:
     ends = [run.steps[-1].ended_at for run in now.runs if run.steps]
     if ends and any(now.has_samples.values()):
         # The samples may also be the first of a new job, hours after the others have ended.
-        silent_s = min(now.epoch_s - max(ends), DEFAULT_PATIENCE_S)
+        silent_s = min(now.epoch_s - max(ends), MAX_BLOCKED_S)
         return max(blocked_s, silent_s)
     return blocked_s
 
