@@ -188,9 +188,12 @@ def test_logs_are_limited_but_rotate_only_where_no_trainer_runs():
         assert "RAY_ROTATION" not in text
     for kind in ("rayservice", "raycluster"):
         for group in ray_groups(cluster_and_serve_config(kind)[0]).values():
-            has_no_trainer = kind == "rayservice" or "labels" in group
-            for name in ("RAY_ROTATION_MAX_BYTES", "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"):
-                assert (name in read_variables(group)) == has_no_trainer
+            role = group.get("labels", {}).get("reward-cluster/role")
+            variables = read_variables(group)
+            has_no_trainer = kind == "rayservice" or role == "replica"
+            assert ("RAY_ROTATION_MAX_BYTES" in variables) == has_no_trainer
+            is_service = kind == "rayservice" or role is not None
+            assert ("RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S" in variables) == is_service
 
 
 @pytest.mark.parametrize(

@@ -100,13 +100,13 @@ spec:
             - name: ray-worker
               image: reward-cluster:0.8.0
               securityContext: *restricted
-              env: &service_env
+              env:
                 - *hub_token
                 - *hub_cache
                 - *no_stats
                 - *no_report
                 # A deleted worker serves until its replacement is ready, or for this long.
-                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "590"}
+                - &drain {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "590"}
                 # By default one log can take 3 GB. This also rotates the output of every actor.
                 - {name: RAY_ROTATION_MAX_BYTES, value: "33554432"}
                 - {name: RAY_ROTATION_BACKUP_COUNT, value: "1"}
@@ -132,7 +132,8 @@ spec:
             - name: ray-worker
               image: reward-cluster:0.8.0
               securityContext: *restricted
-              env: *service_env
+              # A trainer's CPU actors can run here too, so the logs do not rotate.
+              env: [*hub_token, *hub_cache, *no_stats, *no_report, *drain]
               volumeMounts: *mounts
               resources:
                 requests: {cpu: "4", memory: 16Gi, ephemeral-storage: 2Gi}
