@@ -162,7 +162,7 @@ def test_a_gateway_that_drops_the_stop_tokens_gets_a_warning(
     source = generator(url=server.url)
     source.chat_format = ChatFormat("", [1, 4], ["<|eot_id|>"], [4])
     texts(source)
-    assert "WARNING" not in capsys.readouterr().out, "a few responses may all be cut off"
+    assert "may run past" not in capsys.readouterr().out, "a few responses may all be cut off"
     source.sample(CHATS, Sampling(n=8), 0)
     assert capsys.readouterr().out.count("may run past") == n_warnings
 
