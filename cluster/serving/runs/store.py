@@ -77,6 +77,10 @@ class HistoryFile:
 
     def read(self) -> Saved:
         """Return the jobs that are intact, or none if the file is as last read or written."""
+        with self._lock:  # A write in between would make the old content look new.
+            return self._read()
+
+    def _read(self) -> Saved:
         try:
             content, cause = self._path.read_bytes(), "it is damaged"
         except (FileNotFoundError, NotADirectoryError):
