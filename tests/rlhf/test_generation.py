@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from subprocess import PIPE, Popen
 
+import httpx
 import psutil
 import pytest
 from support.dying import TEST_TIMEOUT_S
@@ -176,6 +177,22 @@ def test_an_exempt_server_is_reached_without_the_proxy(server, monkeypatch, no_p
         monkeypatch.setenv("no_proxy", no_proxy)
         assert texts(generator(url=server.url)) == [["Yes."] * 2] * 3
         assert proxy.asked == []
+
+
+def test_a_socks_proxy_is_left_to_httpx(server, monkeypatch):
+    def connect_directly(**options):  # SOCKS needs an optional package.
+        trusts_env.append(options.get("trust_env", True))
+        return plain(**options | {"trust_env": False})
+
+    plain, trusts_env = httpx.AsyncClient, []
+    server.replies = [YES]
+    source = generator(url=server.url)
+    monkeypatch.setattr(httpx, "AsyncClient", connect_directly)
+    monkeypatch.setattr(completions, "is_this_machine", lambda host: False)
+    monkeypatch.setenv("all_proxy", "socks5://127.0.0.1:1080")
+    monkeypatch.setenv("no_proxy", "other.invalid")
+    assert texts(source) == [["Yes."] * 2] * 3
+    assert trusts_env == [True]
 
 
 async def test_responses_are_generated_for_a_caller_that_runs_an_event_loop(server):
