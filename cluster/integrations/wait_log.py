@@ -43,7 +43,9 @@ class WaitLog:
         self._lock = threading.Lock()
         self._n_calls = 0
         self._since = 0.0
-        self._progress_at = self._asked_at = self._warned_at = self._logged_at = -math.inf
+        self._progress_at = -math.inf
+        self._asked_at = -math.inf
+        self._warned_at = self._logged_at = -math.inf
         self._has_warned = False
         self._answer = ""
         self._watcher: threading.Thread | None = None

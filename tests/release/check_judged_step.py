@@ -54,7 +54,8 @@ def read_samples():
     for i, (prompt, response) in enumerate(islice([*turns, *turns], N_SAMPLES)):
         is_right = i % 8 < 5
         sample = SimpleNamespace(is_right=is_right, fields={"answer": str(i + 7), "number": i})
-        ending = f"The sum is \\boxed{{{i + 8 - is_right}}}."
+        result = i + 7 if is_right else i + 8
+        ending = f"The sum is \\boxed{{{result}}}."
         sample.chat = [
             {"role": "user", "content": f"{prompt} What is {i} + 7?".strip()},
             {"role": "assistant", "content": f"{response}\n\n{ending}".strip()},
@@ -71,7 +72,8 @@ def compute_total(sample):
     number = sample.fields["number"]
     is_unjudged = number % 101 in FAULTS or number == HANGING
     judged = SUBSTITUTE if is_unjudged else rate(number)
-    return reference.score_chat(sample.chat) + sample.is_right + judged
+    correct = 1 if sample.is_right else 0
+    return reference.score_chat(sample.chat) + correct + judged
 
 
 def score_with_verl(samples, url):

@@ -202,7 +202,8 @@ class ServerGenerator(Generator):
         local = is_this_machine(httpx.URL(url).host)
         self._http = httpx.Client(timeout=config.timeout_s, trust_env=not local)
         self._client: CompletionClient | None = None
-        self._is_transformers_serve = self._knows_stop_tokens = self._has_stopped = False
+        self._is_transformers_serve = self._knows_stop_tokens = False
+        self._has_stopped = False
         self._warned_unverified = self._warned_unstopped = False
 
     @property

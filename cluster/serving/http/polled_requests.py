@@ -170,7 +170,7 @@ class PolledRequests:
             body: dict[str, Any] = {"poll": poll.token, "patience_s": self._deadline_s}
             if poll.n_received is not None:
                 body |= {"finished": request.finished[poll.n_received :], **request.more}
-            responding = Progress(time.monotonic(), polling.RESPONDING)
+            responding = Progress(time.monotonic(), polling.NO_RESPONSE)
             progress = responding if poll.patience_s else find_slowest(self._progress)
             return _report(202, body, progress)
         self._drop(poll)

@@ -36,9 +36,9 @@ from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client import identity
 from cluster.serving.client.http.polling import (
+    NO_RESPONSE,
     POLL_BODY,
     POLL_GRACE_S,
-    RESPONDING,
     Polling,
     parse_progress,
 )
@@ -360,12 +360,12 @@ class ScoreCall:
 
     def _handle_progress(self, status: int, progress: Progress) -> None:
         if not self._polling.token:  # A request that is sent again may reach another release.
-            self._polling.service_has_patience = progress.cause == RESPONDING
-        if progress.cause != RESPONDING:
+            self._polling.service_has_patience = progress.cause == NO_RESPONSE
+        if progress.cause != NO_RESPONSE:
             note_progress(self._url, progress)
         if status == 202 and self._polling.service_has_patience:
             # The report covers other callers' rewards too, so it must not end this call.
-            progress = Progress(self._clock(), RESPONDING)
+            progress = Progress(self._clock(), NO_RESPONSE)
         self._timer.update(progress)
 
     def _handle_polling(self, status: int, body: Mapping[str, Any], indices: list[int]) -> bool:

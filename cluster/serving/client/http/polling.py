@@ -20,7 +20,7 @@ WAIT_HEADER, POLL_HEADER = "X-Reward-Wait-S", "X-Reward-Poll"
 PATIENCE_HEADER, RECEIVED_HEADER = "X-Reward-Patience-S", "X-Reward-Received"
 DEFAULT_PATIENCE = "default"
 """The value of `PATIENCE_HEADER` that leaves the patience to the service."""
-RESPONDING = "it does not respond"
+NO_RESPONSE = "it does not respond"
 """The `cause` beside that `idle_s` of 0, which applies if no further response comes."""
 POLL_BODY = b'{"conversations":[]}'
 POLL_GRACE_S = 10.0
