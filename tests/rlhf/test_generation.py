@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from cluster.rlhf.iterative.chat_format import ChatFormat
 CHATS = [[{"role": "user", "content": f"Say {i}."}] for i in range(3)]
 YES, BUSY = said(" Yes. ", finish_reason="stop"), (503, "busy", {})
 REMOTE = "http://generator.invalid"
+RELEASES = Path(__file__).parents[1] / "release"
 SERVER = """
 import json, os, sys
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -264,6 +266,15 @@ def test_responses_of_another_server_command_are_not_reused(small_policy, capsys
             runs.append(source.sample(CHATS, Sampling(n=1), 0, Path("responses")))
     assert runs[0] == runs[1] != runs[2]  # A response names the server's process.
     assert capsys.readouterr().out.count("generation starts over") == 1
+
+
+def test_responses_that_a_release_stored_are_reused():
+    """The server's script does not exist, so every response must come from the log."""
+    log = Path(shutil.copy(RELEASES / "0.9.0/responses.jsonl", "responses"))
+    with generator(command="python3 server.py {model} {port}") as source:
+        source.use(str(RELEASES / "fffa6e9/policy"))
+        samples = source.sample(CHATS, Sampling(n=1), 0, log)
+    assert [one.text for drawn in samples for one in drawn] == ["Stored by 0.9.0."] * 3
 
 
 def test_a_changed_setting_that_gets_no_response_can_be_undone(server, sample_logged):
