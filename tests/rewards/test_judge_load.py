@@ -111,7 +111,8 @@ def test_a_slow_reply_is_bought_once(n, settings, seconds):
 
 
 @pytest.mark.parametrize(
-    ("settings", "n_requests"), [(GREEDY, 1), ({}, 3), ({"timeout_s": 120}, 3)]
+    ("settings", "n_requests"),
+    [(GREEDY, 1), (GREEDY | {"attempts": 3}, 3), ({}, 3), ({"timeout_s": 120}, 3)],
 )
 def test_a_reply_that_is_always_cut_off_gets_the_substitute(settings, n_requests):
     server = SimulatedJudge(
@@ -200,6 +201,21 @@ def test_a_gateway_that_answers_502_under_load_stops_the_growth():
     server = SimulatedJudge(reject=lambda server, _: server.n_open >= 48 and rejection(502))
     assert server.score(600) == {}
     assert server.n_rejected < 600
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_stalls_at_random_blame_only_the_sample_that_always_stalls(seed):
+    def takes_s(i):
+        return FOREVER if i == 500 or server.random.random() < 0.25 else 1
+
+    server = SimulatedJudge(takes_s=takes_s, seed=seed)
+    assert server.score(1000, timeout_s=20, concurrency=32) == {500: SUBSTITUTE}
+
+
+def test_a_probe_does_not_use_up_the_given_timeout_of_a_serial_server():
+    server = SimulatedJudge(slots=1, takes_s=lambda _: 3.3)
+    assert server.score(5, timeout_s=4, concurrency=1) == {}
+    assert (server.peak, server.bought.total()) == (1, 5)
 
 
 def test_a_lost_request_is_sent_again():

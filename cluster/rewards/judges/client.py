@@ -263,6 +263,8 @@ class JudgeClient:
         return Completion("", False, f"unfinished after {seconds:.0f} s", is_abandoned=True)
 
     async def _probe(self) -> None:
+        if self._timer.is_strict and self._slots.n_held >= self._capacity.maximum:
+            return  # The next request would spend its time limit in the queue behind the probe.
         request = self._options | {"messages": [{"role": "user", "content": PROBE}]}
         sent_at = time.monotonic()
         with suppress(aiohttp.ClientError, OSError, RewardError):

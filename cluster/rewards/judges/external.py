@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import itertools
 import time
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,7 +29,11 @@ from cluster.rewards.judges.label_tokens import LabelTokens
 from cluster.rewards.judges.labels import read_logprobs
 from cluster.rewards.judges.length_control import LengthControl
 from cluster.rewards.judges.prompt import Prompt, PromptRenderer, with_neutral_image
-from cluster.rewards.judges.reply_timer import MAX_ABANDONED, THIRD_ATTEMPT_WITHIN_S
+from cluster.rewards.judges.reply_timer import (
+    MAX_ABANDONED,
+    MAX_ABANDONED_BY_CHANCE,
+    REPEAT_WITHIN_S,
+)
 from cluster.rewards.judges.reply_tokens import find_verdict_token
 from cluster.rewards.judges.trial import make_trial_prompt
 from cluster.rewards.judges.verdict import JudgeCall, Rating, Result, VerdictParser
@@ -70,6 +75,7 @@ class ExternalBackend:
         default_maximum: int,
     ) -> None:
         is_strict = is_given(config, "timeout_s")
+        has_given_attempts = is_given(config, "attempts")
         self.capacity = _create_capacity(config, default_maximum)
         self._config = config = apply_defaults(config)
         self._renderer, self._parser = renderer, VerdictParser(config)
@@ -77,8 +83,10 @@ class ExternalBackend:
         self._requests: dict[bytes, _Request] = {}
         self._cache: OrderedDict[bytes, float] = OrderedDict()
         self._controls: deque[Prompt] = deque(maxlen=N_CONTROLS)
-        self._is_greedy = (config.options or {}).get("temperature") == 0
+        is_greedy = (config.options or {}).get("temperature") == 0
+        self._repeats_cut_off = has_given_attempts or not is_greedy
         self._n_doubting = 0
+        self._max_abandoned = MAX_ABANDONED
         self._label_tokens = LabelTokens(config, count)
         make_trial = partial(make_trial_prompt, config, {})
         self._length_control = LengthControl(self._send_once, make_trial)
@@ -181,11 +189,14 @@ class ExternalBackend:
     async def _send_until_ended(self, prompt: Prompt) -> Completion:
         """Send a prompt again if its reply does not end, because a request may also get lost."""
         began = time.monotonic()
-        for n_attempts in range(1, MAX_ABANDONED + 1):
+        for n_attempts in itertools.count(1):
             completion = await self._send_once(prompt, is_repeated=n_attempts > 1)
             if not completion.is_abandoned:
+                if n_attempts > 1:
+                    self._max_abandoned = MAX_ABANDONED_BY_CHANCE
                 return completion
-            if n_attempts > 1 and time.monotonic() > began + THIRD_ATTEMPT_WITHIN_S:
+            is_late = n_attempts > 1 and time.monotonic() > began + REPEAT_WITHIN_S
+            if is_late or n_attempts >= self._max_abandoned:
                 break
         return completion._replace(excerpt=f"{completion.excerpt} in {n_attempts} attempts")
 
@@ -222,7 +233,7 @@ class ExternalBackend:
                     return Rating(verdict, parts, n_tokens=completion.prompt_tokens)
                 return verdict
             was_unexplained |= completion.is_unexplained
-            if self._is_greedy and completion.is_cut_off:  # It would be cut off again.
+            if completion.is_cut_off and not self._repeats_cut_off:
                 break
         if completion.server_fault:
             raise NotReady(

@@ -27,8 +27,10 @@ that time, because a long reply slows down as its context grows."""
 MAX_GENERATION_S = 1200.0
 MAX_ABANDONED = 3
 """How often a reply must fail to end, while the server answers others, to count as endless."""
-THIRD_ATTEMPT_WITHIN_S = 450.0
-"""Two attempts suffice if they took longer than this."""
+MAX_ABANDONED_BY_CHANCE = 10
+"""The same once a repeated request has ended, which shows that the server stalls at random."""
+REPEAT_WITHIN_S = 450.0
+"""Two or more attempts suffice if they took longer than this."""
 RECENT_REPLIES = 512
 
 
