@@ -5,6 +5,7 @@ import copy
 import dataclasses
 import os
 import pickle
+from functools import partial
 
 import psutil
 import pytest
@@ -18,6 +19,7 @@ from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.workers import growing, machine
 from cluster.rewards.workers.machine import Machine, WorkerBudget, count_cores, may_grow
+from cluster.rewards.workers.main import RAISED
 from cluster.serving.jobs import reward_warnings
 from cluster.serving.reward_state import RewardState
 
@@ -129,6 +131,25 @@ async def test_a_busy_status_of_each_http_library_is_an_outage():
     for library in ("aiohttp", "httpx", "requests", "urllib"):
         found = await score(components, ["429", "502", "503", "504", "400", "500"], library=library)
         assert found == ["not_ready"] * 4 + ["scoring_failed"] * 2, library
+
+
+@pytest.mark.parametrize("function", ["run_behind_gateway", "run_behind_gateway_async"])
+async def test_a_gateway_error_that_follows_one_response_is_no_outage(function, tmp_path):
+    components = Components(make_plan(own={"call": f"support.sandbox_client:{function}"}))
+    log, down = tmp_path / "log", tmp_path / "down"
+    run = partial(score, components, log=str(log), down=str(down))
+    assert await run(["ab"], status=504) == [2]
+    for status in (502, 504):
+        assert await run(["a", "endless"], status=status) == [1, "scoring_failed"]
+    assert await run(["endless"], status=503) == ["not_ready"]
+    question = Question(("Hi", "endless"), {"log": str(log), "status": 504}, {"own"})
+    [row] = await components.compute([question], None)
+    assert row["own"].message.endswith(RAISED.format("HTTPError"))
+    assert not row["own"].sample_fault
+    down.touch()
+    assert await run(["a", "endless"], status=504) == ["not_ready"] * 2
+    down.unlink()
+    assert set(await run(["abc"] * 1000, status=504, share=0.3)) == {3, "not_ready"}
 
 
 @pytest.mark.slow

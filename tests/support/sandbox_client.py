@@ -78,3 +78,16 @@ def raise_status(response, library, **_):
     from urllib.error import HTTPError
 
     raise HTTPError("http://sandbox", status, "", {}, None)
+
+
+def run_behind_gateway(response, log, status, share=0.0, down="", **_):
+    """Raise `status` for an endless program, for a `share` of all, and while `down` exists."""
+    _connect(response, log, 0)
+    is_unlucky = random.Random(os.path.getsize(log)).random() < share
+    if response == "endless" or is_unlucky or os.path.exists(down):
+        raise_status(status, "urllib")
+    return len(response)
+
+
+async def run_behind_gateway_async(response, log, status, share=0.0, down="", **_):
+    return run_behind_gateway(response, log, status, share, down)

@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
@@ -49,7 +49,10 @@ MAX_BATCH = 64
 """The maximum number of responses that a process has at once."""
 PR_SET_PDEATHSIG = 1
 CONNECTION_ERRORS = (ConnectionRefusedError, ConnectionResetError, ConnectionAbortedError, gaierror)
-BUSY_STATUSES = (429, 502, 503, 504)
+BUSY_STATUSES = (429, 503)
+GATEWAY_STATUSES = (502, 504)
+BEHIND_GATEWAY = " (HTTP status 502 or 504)"
+"""Ends the message of an outage that the response itself may cause, as an endless program does."""
 IndexedResult = tuple[int, float | RewardError | None]
 """A pair of a response's index in its batch and its result. The result is a reward, an error, or
 None if an async reward function timed out or was cancelled."""
@@ -226,8 +229,11 @@ def _to_reward_error(error: BaseException) -> RewardError:
     print(escape_controls(line), file=sys.stderr, flush=True)
     chain = (error, error.__cause__ or error.__context__)
     message = RAISED.format(" from ".join(type(one).__name__ for one in chain if one is not None))
-    if _is_outage(error):
-        return NotReady(message)
+    for cause in _iter_causes(error):
+        if _is_connection_error(cause) or _has_status(cause, BUSY_STATUSES):
+            return NotReady(message)
+    if any(_has_status(cause, GATEWAY_STATUSES) for cause in _iter_causes(error)):
+        return NotReady(message + BEHIND_GATEWAY)
     return ScoringFailed(message).blame_sample(False)  # It may be a bug or an outage.
 
 
@@ -239,24 +245,23 @@ def _describe_exception(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"[:1000].replace("\n", " ") + where
 
 
-def _is_outage(error: BaseException | None) -> bool:
-    """Return whether a connection error or a busy server, possibly wrapped, caused `error`."""
-    # Not every subclass: a response's own program can cause BrokenPipeError.
-    while (
-        error is not None
-        and type(error) is not ConnectionError
-        and not isinstance(error, CONNECTION_ERRORS)
-        and not _has_busy_status(error)
-    ):
+def _iter_causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield `error` and the exceptions that it wraps."""
+    while error is not None:
+        yield error
         error = error.__cause__ or error.__context__
-    return error is not None
 
 
-def _has_busy_status(error: BaseException) -> bool:
-    """Return whether `error` is an HTTP library's error for a server that is busy or down."""
+def _is_connection_error(error: BaseException) -> bool:
+    # Not every subclass: a response's own program can cause BrokenPipeError.
+    return type(error) is ConnectionError or isinstance(error, CONNECTION_ERRORS)
+
+
+def _has_status(error: BaseException, statuses: Collection[int]) -> bool:
+    """Return whether `error` is an HTTP library's error for one of `statuses`."""
     for path in ("status", "status_code", "response.status_code"):
         with suppress(Exception):  # The attribute may be missing, or a property that raises.
-            if attrgetter(path)(error) in BUSY_STATUSES:
+            if attrgetter(path)(error) in statuses:
                 return True
     return False
 

@@ -28,6 +28,7 @@ from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, S
 from cluster.rewards.backlog import Backlog
 from cluster.rewards.capacity import Capacity
 from cluster.rewards.functions.sources import Sources, digest_sources
+from cluster.rewards.workers.gateway import GatewayCheck, is_gateway_error
 from cluster.rewards.workers.growing import GrowingExecutor
 from cluster.rewards.workers.limits import FirstCall
 from cluster.rewards.workers.machine import WorkerBudget
@@ -104,6 +105,7 @@ class WorkerPool:
         self._local = local()
         self._failed_controls: list[Response] = []
         self._recent: deque[tuple[float, Response]] = deque(maxlen=CONTROL_WINDOW)
+        self._gateway = GatewayCheck(self._select_controls)
 
     @property
     def n_processes(self) -> int:
@@ -150,6 +152,10 @@ class WorkerPool:
 
         async def score(batch: range, call: _Call) -> list[Result]:
             results = await self._score_part([responses[i] for i in batch], deadline, call)
+            for k, result in enumerate(results):
+                if isinstance(result, NotReady) and is_gateway_error(result):
+                    score_one = partial(self._score_one, deadline=deadline, call=call)
+                    results[k] = await self._gateway.confirm(responses[batch[k]], result, score_one)
             emit(dict(zip(batch, results, strict=True)))
             return results
 
@@ -185,6 +191,10 @@ class WorkerPool:
             )
         finally:
             self._n_batches -= 1
+
+    async def _score_one(self, response: Response, deadline: float | None, call: _Call) -> Result:
+        [result] = await self._score_part([response], deadline, call)
+        return result
 
     async def _try_shared(
         self, responses: Sequence[Response], deadline: float | None

@@ -1,0 +1,64 @@
+"""Tells an outage behind a gateway from a response that makes the gateway fail.
+
+A function's backend answers 502 or 504 when it is down, but also when one response crashes it or
+runs for too long. Retrying that response as an outage would fail its whole step.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Awaitable, Callable, Sequence
+
+from cluster.data.response import Response
+from cluster.errors import NotReady, RewardError, ScoringFailed
+from cluster.rewards.workers.main import BEHIND_GATEWAY
+from cluster.rewards.workers.process import Result
+
+N_TRIALS = 3
+"""How often the response must fail again, each time after the controls have succeeded."""
+N_TRIALS_BY_CHANCE = 10
+"""The same once a response has recovered, which shows that the backend fails at random."""
+
+
+def is_gateway_error(result: Result) -> bool:
+    return isinstance(result, NotReady) and result.message.endswith(BEHIND_GATEWAY)
+
+
+class GatewayCheck:
+    """Tests the gateway errors of one function.
+
+    Args:
+        select_controls: Returns responses that the function has recently scored.
+    """
+
+    def __init__(self, select_controls: Callable[[], Sequence[Response]]) -> None:
+        self._select_controls = select_controls
+        self._n_trials = N_TRIALS
+
+    async def confirm(
+        self,
+        response: Response,
+        outage: RewardError,
+        score: Callable[[Response], Awaitable[Result]],
+    ) -> Result:
+        """Return the response's result, or `outage` unless only this response keeps failing."""
+        for n_trials in itertools.count(1):
+            if not await self._can_score_controls(score):
+                return outage
+            result = await score(response)
+            if isinstance(result, float):
+                self._n_trials = N_TRIALS_BY_CHANCE
+            if not is_gateway_error(result):
+                return result
+            if n_trials >= self._n_trials:
+                break
+        # The controls may not reach the part of the backend that is down.
+        message = outage.message.removesuffix(BEHIND_GATEWAY)
+        return ScoringFailed(message).blame_sample(False)
+
+    async def _can_score_controls(self, score: Callable[[Response], Awaitable[Result]]) -> bool:
+        controls = self._select_controls()
+        for control in controls:
+            if not isinstance(await score(control), float):
+                return False
+        return bool(controls)
