@@ -27,6 +27,8 @@ class PolicyTokens:
             tokenizer = copy.copy(tokenizer)
             tokenizer.chat_template = template
         self.tokenizer = tokenizer
+        stop_ids = list(stop_ids)
+        self.stop_ids = {*stop_ids, tokenizer.eos_token_id}
         self.converter = Converter(build_policy_parser(tokenizer, stop_ids))
 
     def decode(self, ids: Sequence[int]) -> str:

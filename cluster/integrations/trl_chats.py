@@ -34,8 +34,12 @@ from cluster.types import Conversation, Message
 _REASONING_WORD = re.compile("(?i)think|reasoning")
 _RENDER_THE_PROMPTS = "apply the chat template to the dataset's prompts"
 _UNKNOWN_VARIABLES = "TRL's hook cannot know whether `chat_template_kwargs` turn thinking on"
+_UNKNOWN_TEMPLATE = (
+    "a response ended without `</think>`, so TRL's hook cannot know whether the trainer uses the "
+    "named policy's template, which opens `<think>`"
+)
 _PASS_THE_VARIABLES = (
-    "give the trainer `functools.partial(function, "
+    "if the named policy has the trainer's template, give the trainer `functools.partial(function, "
     "chat_template_kwargs=config.chat_template_kwargs)`"
 )
 _policies: WeakKeyDictionary[Any, PolicyTokens] = WeakKeyDictionary()
@@ -164,7 +168,7 @@ class _CompletionReader:
         if earlier and self._has_trainer:
             turn = self._read_turn_after_tools(text, ids)
         elif earlier:
-            turn = self._render_turn_after_tools([*to_messages(prompt), *earlier], text)
+            turn = self._render_turn_after_tools([*to_messages(prompt), *earlier], text, ids)
         elif written is None:
             if not self._has_trainer and text.strip() not in self._policy.decode(ids):
                 cause = "the named policy's tokenizer gives another text for `completion_ids`"
@@ -179,19 +183,22 @@ class _CompletionReader:
             seen = self._render(prompt)
             if self._has_own_rollouts:
                 seen = _remove_prefill(seen, text)
-            elif self._is_prefill_unknown(written):
-                warn_about_reasoning(_UNKNOWN_VARIABLES, _PASS_THE_VARIABLES)
+            elif doubt := self._doubt_prefill(seen, written, ids):
+                warn_about_reasoning(doubt, _PASS_THE_VARIABLES)
                 return None
             # Only the response is needed. The prompt stays TRL's, with its media.
             placeholder = [make_user_message("?")]
             turn = read_rollout(self._policy.converter, seen, written, 0, placeholder).messages[-1]
         return build_conversation(prompt, [*earlier, turn]) if has_reasoning(turn) else None
 
-    def _is_prefill_unknown(self, written: str) -> bool:
-        """Return whether only the template's variables tell if `written` starts in a `<think>`."""
+    def _doubt_prefill(self, prompt: str, written: str, ids: Sequence[int]) -> str:
+        """Return why `prompt` may not tell whether `written` starts in a `<think>`, or ""."""
         if self._variables is not None or split_reasoning(written).reasoning is not None:
-            return False
-        return _has_think_switch(self._policy)
+            return ""
+        if _has_think_switch(self._policy):
+            return _UNKNOWN_VARIABLES
+        has_ended = len(ids) > 0 and int(ids[-1]) in self._policy.stop_ids
+        return _UNKNOWN_TEMPLATE if has_ended and prompt.rstrip().endswith(THINK) else ""
 
     def _read_turn_after_tools(self, text: str, ids: Sequence[int]) -> Message:
         """Return the last turn with the tag before it. The ids include its generation prompt."""
@@ -200,12 +207,16 @@ class _CompletionReader:
         prefill = THINK if before.rstrip().endswith(THINK) else ""
         return {"role": "assistant", "content": prefill + text}
 
-    def _render_turn_after_tools(self, history: list[Any], text: str) -> Message:
+    def _render_turn_after_tools(
+        self, history: list[Any], text: str, ids: Sequence[int]
+    ) -> Message:
         """Return the last turn with its template's tag. AsyncGRPO's ids lack generation prompts."""
-        prefill = ""
-        if self._is_prefill_unknown(text):
-            warn_about_reasoning(_UNKNOWN_VARIABLES, _PASS_THE_VARIABLES)
-        elif self._render(history).rstrip().endswith(THINK):
+        if _was_edited(self._policy.decode(ids), text):
+            return {"role": "assistant", "content": text}
+        seen, prefill = self._render(history), ""
+        if doubt := self._doubt_prefill(seen, text, ids):
+            warn_about_reasoning(doubt, _PASS_THE_VARIABLES)
+        elif seen.rstrip().endswith(THINK):
             prefill = THINK
         return {"role": "assistant", "content": prefill + text.removeprefix(prefill)}
 
@@ -221,6 +232,14 @@ class _CompletionReader:
                 message = f"the template raised {error!r:.200}; {_RENDER_THE_PROMPTS}"
                 raise InvalidInput(message) from error
         return self._rendered[key]
+
+
+def _was_edited(written: str, text: str) -> bool:
+    """Return whether the last turn's `text` differs from `written`, or has lost its reasoning."""
+    if not text.strip():
+        return False
+    before, found, _ = written.rpartition(text.strip())
+    return not found or before.rstrip().endswith("</think>")
 
 
 def _ends_with_assistant(prompt: Any) -> bool:

@@ -304,6 +304,28 @@ def test_async_grpo_finds_cut_off_reasoning_after_a_tool(serve, caplog, tmp_path
     assert WARNING not in caplog.text
 
 
+@pytest.mark.parametrize("earlier", [[], [answer("Let me add."), RESULT]])
+@pytest.mark.parametrize("written", ["Twelve, three times.</think>\n36.", "36."])
+def test_async_grpo_does_not_take_a_finished_answer_for_reasoning(
+    earlier, written, reward, caplog, tmp_path
+):
+    """A wrapper has removed the reasoning, or the trainer's own template opens none."""
+    one = Rollout("deepseek_r1_distill", False)
+    one.tokenizer = copy.copy(one.tokenizer)
+    one.tokenizer.chat_template = (
+        "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}"
+        "{% if add_generation_prompt %}assistant: <think>\n{% endif %}"
+    )
+    one.write(written + one.tokenizer.eos_token)
+    completion = [*earlier, answer("36.")]
+    arguments = {"prompts": [[ASKED]], "completions": [completion], "completion_ids": [one.ids]}
+    hook = name_policy(one, tmp_path)
+    assert hook(**arguments) == [reward([ASKED, *completion])]
+    has_no_tag = written == "36."
+    assert ("ended without `</think>`" in caplog.text) == has_no_tag
+    assert (hook(**arguments, chat_template_kwargs=None) == [FAILED]) == has_no_tag
+
+
 def test_async_grpo_warns_about_the_tokenizer_of_another_policy(caplog, tmp_path):
     one = Rollout("deepseek_r1_distill", False)
     one.write("Twelve, three")
