@@ -519,6 +519,30 @@ def test_deepspeed_is_rejected_with_the_remedy(config, monkeypatch):
         train(config)
 
 
+def test_under_deepspeed_only_a_step_of_one_micro_batch_is_taken(config, monkeypatch):
+    accelerator = trainer.make_accelerator(config)
+    for module in ("run", "trainer"):
+        monkeypatch.setattr(
+            f"cluster.rlhf.training.{module}.make_accelerator", lambda _: accelerator
+        )
+    monkeypatch.setenv("ACCELERATE_USE_DEEPSPEED", "true")
+    assert train(config, out="whole", forward_tokens=10**6).steps
+    with pytest.raises(ConfigError, match="reward-cluster config fsdp"):
+        train(config, out="split", forward_tokens=1)
+    assert not list(Path("split").rglob("*.safetensors"))
+
+
+def test_a_process_group_of_the_callers_own_is_not_used(config, monkeypatch):
+    """The other members of the group would never join a broadcast."""
+    monkeypatch.setattr(torch.distributed, "broadcast_object_list", Mock(side_effect=TimeoutError))
+    store = torch.distributed.HashStore()
+    torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+    try:
+        assert train(config).steps
+    finally:
+        torch.distributed.destroy_process_group()
+
+
 def test_processes_wait_for_hours_while_the_main_one_tokenizes(config):
     assert trainer.make_accelerator(config).init_handler.timeout.total_seconds() > 3600
 

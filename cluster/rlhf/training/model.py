@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import os
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -157,11 +158,12 @@ def _load(
 
 
 def _select_shared_forward_mode(model: PackedRewardModel, max_tokens: int) -> None:
-    """Run the packing self-check in the main process, and apply its verdict in all of them.
+    """Run the packing self-check. Under FSDP, all processes take the main one's verdict.
 
     With FSDP's `cpu_ram_efficient_loading`, the other processes have no weights yet.
     """
-    if not (dist.is_available() and dist.is_initialized()):
+    uses_fsdp = os.environ.get("ACCELERATE_USE_FSDP", "").lower() == "true"
+    if not (uses_fsdp and dist.is_initialized()):  # Another process group may be the caller's own.
         select_forward_mode(model, max_tokens)
         return
     refusal, is_main = "", dist.get_rank() == 0

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -68,9 +69,19 @@ class StepReport(Stored):
     error: float | None = None
 
 
+_NO_DEEPSPEED = (
+    "`train` does not support DeepSpeed, which would make every micro-batch an optimizer step; "
+    "shard the model with FSDP instead: run `reward-cluster config fsdp > fsdp.yaml`, and pass "
+    "`--config_file fsdp.yaml` to `accelerate launch`"
+)
+
 OnStep = Callable[[StepReport], None]
 Schedule = Callable[[int], float]
 """Maps a step, counted from 0, to its learning rate as a fraction of the peak."""
+
+
+def _uses_deepspeed() -> bool:
+    return os.environ.get("ACCELERATE_USE_DEEPSPEED", "").lower() == "true"
 
 
 def make_accelerator(config: TrainConfig) -> Accelerator:
@@ -80,16 +91,11 @@ def make_accelerator(config: TrainConfig) -> Accelerator:
     `mixed_precision`.
 
     Raises:
-        ConfigError: If the launch uses DeepSpeed, or if several processes were launched but
-            Accelerate does not connect them.
+        ConfigError: If the launch uses DeepSpeed and cannot start, or if several processes were
+            launched but Accelerate does not connect them.
     """
-    if os.environ.get("ACCELERATE_USE_DEEPSPEED", "").lower() == "true":
-        # DeepSpeed steps in `backward`, so each micro-batch would become an optimizer step.
-        raise ConfigError(
-            "`train` does not support DeepSpeed; shard the model with FSDP instead: run "
-            "`reward-cluster config fsdp > fsdp.yaml`, and pass `--config_file fsdp.yaml` to "
-            "`accelerate launch`"
-        )
+    if _uses_deepspeed() and find_spec("deepspeed") is None:
+        raise ConfigError(_NO_DEEPSPEED)
     state = AcceleratorState._shared_state
     if state and AcceleratorState().mixed_precision != config.mixed_precision:
         AcceleratorState._reset_state()
@@ -98,6 +104,9 @@ def make_accelerator(config: TrainConfig) -> Accelerator:
         cpu=config.device == "cpu",
         kwargs_handlers=[InitProcessGroupKwargs(backend=None, timeout=COLLECTIVE_TIMEOUT)],
     )
+    deepspeed = accelerator.state.deepspeed_plugin
+    if deepspeed is not None and deepspeed.is_auto("train_micro_batch_size_per_gpu"):
+        raise ConfigError(_NO_DEEPSPEED)  # Accelerate would ask for a DataLoader.
     launched = int(os.environ.get("WORLD_SIZE", "1"))
     if launched > accelerator.num_processes:
         raise ConfigError(
@@ -229,6 +238,8 @@ class Trainer:
         batches: list[tuple[Sequence[Pair], int]] = [(batch, len(batch)) for batch in local]
         n_here = torch.tensor([len(batches)], device=self.accelerator.device)
         n_most = int(self.accelerator.gather(n_here).max())
+        if n_most > 1 and self.model.training and _uses_deepspeed():
+            raise ConfigError(_NO_DEEPSPEED)
         batches += [(pairs[:1], 0)] * (n_most - len(batches))
         for index, (batch, weight) in enumerate(batches, 1):
             # Without synchronization, FSDP holds full gradients on every GPU and sums them in
