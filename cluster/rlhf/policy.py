@@ -110,7 +110,9 @@ class PolicyTokenizer:
     def list_stop_ids(self, eos_ids: Collection[int]) -> list[int]:
         """Return the ids that end a response: the checkpoint's `eos_ids`, and the end of a turn."""
         closing = set(self._encoder.closing_ids) & set(self.tokenizer.all_special_ids)
-        ids = {*eos_ids, self.tokenizer.eos_token_id, *self.turn.end, *closing - self.turn.inner}
+        if self.turn.end:  # Otherwise nothing else would end the turn.
+            closing -= self.turn.inner
+        ids = {*eos_ids, self.tokenizer.eos_token_id, *self.turn.end, *closing}
         return sorted(ids - {None})
 
     def prompt_ids(self, prompt: Chat) -> list[int]:

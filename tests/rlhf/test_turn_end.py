@@ -115,6 +115,19 @@ def test_a_template_that_ends_turns_with_plain_text_gets_a_warning():
     assert len(messages) == 1
 
 
+def test_a_special_token_ends_a_response_if_it_is_all_that_closes_a_turn():
+    template = (
+        "{% for m in messages %}{{ m.role }}: {{ m.content }}<|end_message|>"
+        "{% for c in m.tool_calls or [] %}{{ c.function | tojson }}<|end_message|>{% endfor %}"
+        "{% endfor %}{% if add_generation_prompt %}assistant: {% endif %}"
+    )
+    policy = make_policy(template)
+    ids = policy.tokenizer.encode(f"ONE<|end_message|>LEAK{BASE_EOS}", add_special_tokens=False)
+    policy.script = iter(ids)
+    [[sample]] = policy.sample([PROMPT], SAMPLING, 0)
+    assert sample.text == "ONE"
+
+
 def test_a_template_that_writes_nothing_after_a_response_trains_on_its_end_token():
     policy = make_policy(sources()["glm4_7"])  # Its generation prompt ends with <think>.
     example = policy.encode(PROMPT, "Hello")
