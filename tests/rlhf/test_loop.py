@@ -22,7 +22,7 @@ from support.gradients import infinite_gradient
 from support.groups import read_lines, write_lines
 from support.judge_server import judge_server, said
 from support.legacy import make_legacy
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, Qwen3MoeConfig, Qwen3MoeForCausalLM
 
 from cluster import ClusterConfig, Score, train_dpo, train_raft
 from cluster.cli import main
@@ -301,6 +301,17 @@ def test_a_launch_that_can_work_reaches_the_training(train, launch, monkeypatch)
         train(trainer=trainer, say=interrupt_at("training on 6 rows"))
 
 
+def test_lora_may_name_experts_that_are_parameters_instead_of_modules(train, small_policy):
+    policy = shutil.copytree(small_policy, Path("policy").absolute())
+    sizes = {"hidden_size": 8, "moe_intermediate_size": 8, "num_hidden_layers": 1}
+    sizes |= {"num_attention_heads": 1, "num_key_value_heads": 1}
+    config = Qwen3MoeConfig(vocab_size=4096, num_experts=2, num_experts_per_tok=2, **sizes)
+    Qwen3MoeForCausalLM(config).save_pretrained(policy)
+    trainer = {"processes": 1, "lora": {"layers": ["gate_proj", "up_proj", "down_proj"]}}
+    with pytest.raises(KeyboardInterrupt):
+        train(policy=str(policy), trainer=trainer, say=interrupt_at("training on 6 rows"))
+
+
 def interrupt_at(text):
     def say(line):
         print(line)
@@ -311,7 +322,7 @@ def interrupt_at(text):
 
 
 @pytest.mark.parametrize("kind", ["url", "command"])
-def test_a_missing_generator_fails_at_the_start_if_responses_remain(train, capsys, kind):
+def test_a_missing_generator_fails_at_the_start_unless_training_comes_first(train, capsys, kind):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{closed.getsockname()[1]}/v1"
@@ -319,12 +330,15 @@ def test_a_missing_generator_fails_at_the_start_if_responses_remain(train, capsy
         broken["retries"] = 0
         errors = (NotReady, ConfigError)
         with pytest.raises(KeyboardInterrupt):
-            train(say=interrupt_at("training on"))
+            train(say=interrupt_at("stage 1 of 1: generating"))
         with pytest.raises(errors, match=rf"generation\.{kind}"):
-            train(generation=broken, raft={"stages": 2}, say=interrupt_at("training on"))
-        with pytest.raises(KeyboardInterrupt):  # Only the evaluation needs it.
-            train(generation=broken, say=interrupt_at("training on"))
-        assert "WARNING: The evaluation after" in capsys.readouterr().out
+            train(generation=broken, say=interrupt_at("stage 1 of 1: generating"))
+        with pytest.raises(KeyboardInterrupt):
+            train(say=interrupt_at("training on"))
+        for stages in (2, 1):  # The server may have been stopped for the training.
+            with pytest.raises(KeyboardInterrupt):
+                train(generation=broken, raft={"stages": stages}, say=interrupt_at("training on"))
+            assert "WARNING: The evaluation after" in capsys.readouterr().out
         assert train() == train(generation=broken, trainer={"processes": 7})  # Nothing remains.
 
 

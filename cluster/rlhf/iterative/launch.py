@@ -6,7 +6,9 @@ Accelerate, FSDP and PEFT would reject then.
 
 from __future__ import annotations
 
+import copy
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -125,12 +127,27 @@ def check_layers(trainer: TrainerConfig, policy: nn.Module) -> None:
             )
     if trainer.lora is not None:
         suffixes = tuple(f".{layer}" for layer in trainer.lora.layers)
-        if not any(f".{name}".endswith(suffixes) for name, _ in policy.named_modules()):
+        has_module = any(f".{name}".endswith(suffixes) for name, _ in policy.named_modules())
+        if not has_module and not _can_adapt(policy, trainer.lora.layers):
             linear = (name for name, part in policy.named_modules() if isinstance(part, nn.Linear))
             raise ConfigError(
                 "the policy has none of `trainer.lora.layers`; choose from "
                 + ", ".join(sorted({name.rpartition(".")[2] for name in linear}))
             )
+
+
+def _can_adapt(policy: nn.Module, layers: Sequence[str]) -> bool:
+    """Return whether PEFT finds `layers`, as it does among the fused parameters of experts."""
+    from peft import LoraConfig, get_peft_model
+
+    config = LoraConfig(target_modules=list(layers), task_type="CAUSAL_LM")
+    weightless: Any = copy.deepcopy(policy)
+    try:
+        with torch.device("meta"):
+            get_peft_model(weightless, config)
+    except ValueError:
+        return False
+    return True
 
 
 def _load_launch_file(path: str) -> Any:

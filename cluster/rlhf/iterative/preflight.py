@@ -55,8 +55,8 @@ def check_policy(config: LoopRun, name: str, model_config: Any, say: Say) -> Non
 def check_generator(config: LoopRun, name: str, generator: Generator, say: Say) -> None:
     """Raise a RewardError if responses remain to be generated, but `generator` cannot work.
 
-    If only training and its evaluation remain, this is a warning, because a server may have been
-    stopped to leave its GPUs to the training.
+    If the run resumes with training, this is a warning, because a server may have been stopped to
+    leave its GPUs to that training.
     """
     remaining = [work for work in _find_remaining_work(config, name) if work.evaluation]
     if not remaining:
@@ -64,7 +64,9 @@ def check_generator(config: LoopRun, name: str, generator: Generator, say: Say) 
     try:
         generator.check()
     except RewardError as error:
-        if any(work.generation for work in remaining) or not remaining[0].training:
+        work = remaining[0]
+        stage = work.evaluation[0]
+        if stage in work.generation or stage not in work.training:
             raise
         say(f"WARNING: The evaluation after this stage's training will fail: {error.message}")
 
