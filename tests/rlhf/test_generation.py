@@ -7,8 +7,11 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from subprocess import PIPE, Popen
+from threading import Thread
 
 import httpx
 import psutil
@@ -112,10 +115,13 @@ def test_a_server_that_rejects_unknown_fields_gets_only_standard_ones(server):
     assert len(server.asked) == 7
 
 
+@pytest.mark.parametrize("explain", [json.dumps, lambda _: "unsupported"], ids=["all", "none"])
 @pytest.mark.parametrize("unknown", ["generation_config", "stop_token_ids"])
-def test_only_the_rejected_field_is_dropped_if_the_error_quotes_them_all(server, unknown, capsys):
+def test_only_the_rejected_field_is_dropped_whichever_the_error_names(
+    server, unknown, explain, capsys
+):
     answer = said("Yes.", finish_reason="stop", stop_reason=4)
-    server.replies = [lambda asked: (400, json.dumps(asked), {}) if unknown in asked else answer]
+    server.replies = [lambda asked: (400, explain(asked), {}) if unknown in asked else answer]
     source = generator(url=server.url)
     source.chat_format = ChatFormat("", [1, 4], ["<|eot_id|>"])
     assert texts(source) == [["Yes."] * 2] * 3
@@ -155,6 +161,41 @@ def test_a_server_that_begins_to_abort_stops_the_stage_and_loses_nothing(server,
         sample_logged(n=8)
     server.replies = [echo_seed]
     assert sample_logged(n=8)[1] == 23
+
+
+def test_requests_that_a_working_server_always_aborts_are_skipped(server, sample_logged, capsys):
+    seeds = [int(text.split()[-1]) for text in sample_logged(n=32)[0]]
+    Path("responses").unlink()
+    aborted = said("Ye", finish_reason="abort")
+    server.replies = [lambda asked: echo_seed(asked) if asked["seed"] % 2 else aborted]
+    for _ in range(2):
+        kept, _ = sample_logged(n=32)
+        assert [int(text.split()[-1]) for text in kept] == [seed for seed in seeds if seed % 2]
+    assert f"skipped {96 - len(kept)} of 96" in capsys.readouterr().out
+
+
+def test_requests_are_sent_again_after_the_server_has_stopped_aborting(server, sample_logged):
+    server.replies = [echo_seed, *[said("Ye", finish_reason="abort")] * 34, echo_seed]
+    assert len(sample_logged(n=8)[0]) == 24
+
+
+def test_a_server_that_keeps_a_slow_response_alive_does_not_time_out():
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.send_response(200)
+            self.end_headers()
+            for _ in range(32):
+                self.wfile.write(b" ")
+                time.sleep(0.1)
+            self.wfile.write(json.dumps(YES).encode())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as slow:
+        Thread(target=slow.serve_forever, daemon=True).start()
+        source = generator(url=f"http://127.0.0.1:{slow.server_port}/v1", timeout_s=3)
+        [[sample]] = source.sample(CHATS[:1], Sampling(n=1), 0)
+        slow.shutdown()
+    assert sample.text == "Yes."
 
 
 @pytest.mark.parametrize(("stop_reason", "n_warnings"), [(None, 1), (4, 0)])

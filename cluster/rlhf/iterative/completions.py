@@ -75,6 +75,7 @@ class CompletionClient:
         self._url, self._config, self._first_delay_s = url, config, first_delay_s
         self._say = say
         self.extra_fields = extra_fields
+        self._has_succeeded = False
 
     def complete_all(
         self,
@@ -137,6 +138,7 @@ class CompletionClient:
             if status in RETRYABLE_STATUSES:
                 continue
             if _is_success(status):
+                self._has_succeeded = True
                 completion = self._parse(text)
                 if completion.is_aborted and attempt < self._config.retries:
                     continue
@@ -157,11 +159,13 @@ class CompletionClient:
 
     async def _post_accepted_fields(self, post: Post, body: Body) -> tuple[int, str]:
         """Request a completion with as many of the nonstandard fields as the server accepts."""
-        fields = self.extra_fields
+        fields, were_accepted = self.extra_fields, self._has_succeeded
         status, text = await post({**body, **fields})
-        if status not in REJECTED_STATUSES or not any(name in text for name in fields):
+        if status not in REJECTED_STATUSES:
             return status, text
-        # An error may quote the whole request, or name only the first unknown field.
+        if were_accepted and not any(name in text for name in fields):
+            return status, text
+        # An error may quote the whole request, or name only the first unknown field, or none.
         suspects = sorted(fields, key=lambda name: name not in text)
         for n_dropped in range(1, len(fields) + 1):
             for dropped in combinations(suspects, n_dropped):
@@ -195,7 +199,8 @@ class CompletionClient:
         # The context trusts the same certificates as the requests that httpx sends to this server.
         tls = httpx.create_ssl_context() if url.startswith("https") else True
         connector = aiohttp.TCPConnector(limit=0, ssl=tls)
-        timeout = aiohttp.ClientTimeout(timeout_s)
+        # As with httpx, a server can keep a slow response alive by sending white space.
+        timeout = aiohttp.ClientTimeout(connect=timeout_s, sock_read=timeout_s)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             yield post_with_aiohttp
 

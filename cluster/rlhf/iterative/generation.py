@@ -18,6 +18,7 @@ from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import asdict
+from itertools import islice
 from pathlib import Path
 from random import Random
 
@@ -35,6 +36,7 @@ from cluster.rlhf.iterative.chat_format import ChatFormat
 from cluster.rlhf.iterative.child_process import ChildProcess
 from cluster.rlhf.iterative.completions import Body, Completion, CompletionClient
 from cluster.rlhf.iterative.response_log import ResponseLog, has_responses, open_response_log
+from cluster.rlhf.iterative.skipped_requests import SkippedRequests
 from cluster.rlhf.policy import Policy, Sample, fetch_policy
 from cluster.types import Chat
 
@@ -43,7 +45,7 @@ FIRST_RETRY_DELAY_S = 0.5
 MIN_EVIDENCE = 16
 """Fewer aborted or unstopped responses than this say nothing about the server."""
 MAX_ABORTED_SHARE = 0.01
-"""The share of a stage's requests that a server may abort before it counts as broken."""
+"""The share of a stage's requests that a server may abort before it is tested with a control."""
 START_REPORT_EVERY_S = 60.0
 MODEL, PORT = "{model}", "{port}"
 """Placeholders in `generation.command` for the policy and the server's port."""
@@ -283,13 +285,12 @@ class ServerGenerator(Generator):
             return []
         self._prepare()
         served, verified = self._served, False
-        rejected: dict[int, InvalidInput] = {}
         n_stored = len(responses.samples)
-        aborted: list[int] = []
         max_aborted = max(MIN_EVIDENCE, sampling.n, int(MAX_ABORTED_SHARE * total))
+        skipped = SkippedRequests(max_aborted)
         progress = Progress(self._say, "generating: response", total, n_done)
 
-        def requests() -> Iterator[tuple[int, Body]]:
+        def list_requests() -> Iterator[tuple[int, Body]]:
             seeds = Random(seed)
             for index in range(total):
                 body = {
@@ -300,17 +301,22 @@ class ServerGenerator(Generator):
                     "max_tokens": sampling.max_new_tokens,
                     "seed": seeds.getrandbits(31),
                 }
-                if index not in responses.samples:
+                yield index, body
+
+        def list_missing() -> Iterator[tuple[int, Body]]:
+            for index, body in list_requests():
+                if skipped.ends_round:
+                    return
+                if index not in responses.samples and index not in skipped.errors:
                     yield index, body
 
         def store(index: int, result: Completion | InvalidInput) -> None:
             nonlocal verified
             if isinstance(result, InvalidInput):
-                rejected[index] = result
+                skipped.errors[index] = result
                 return
             if result.is_aborted:
-                aborted.append(index)
-                rejected[index] = self._skip_aborted(result, len(aborted), max_aborted)
+                skipped.add_aborted(index, self._describe_abort(result))
                 return
             self._check_model_name(result.model or served, served)
             self._is_transformers_serve = result.model == f"{served}@main"
@@ -327,30 +333,40 @@ class ServerGenerator(Generator):
             nonlocal n_done
             if verified:
                 self._warn_if_unstopped(client, is_finished=False)
-            if (now := len(responses.samples) + len(rejected)) > n_done:
+            if (now := len(responses.samples) + len(skipped.errors)) > n_done:
                 n_done = now
                 progress.reach(n_done)
 
         client = self._get_client()
         try:
-            client.complete_all(requests(), store, report)
+            client.complete_all(list_missing(), store, report)
+            while skipped.ends_round:
+                stored = (each for each in list_requests() if each[0] in responses.samples)
+                self._check_control(islice(stored, 1), len(skipped.aborted))
+                skipped.begin_round()
+                client.complete_all(list_missing(), store, report)
         except BaseException:
             self.free()
             raise
         if len(responses.samples) - n_stored >= MIN_EVIDENCE:
             self._warn_if_unstopped(client, is_finished=True)
-        return [rejected[index] for index in sorted(rejected)]
+        return [skipped.errors[index] for index in sorted(skipped.errors)]
 
-    def _skip_aborted(self, result: Completion, n_aborted: int, limit: int) -> InvalidInput:
-        """Skip a few aborted requests, because a rerun would send them unchanged."""
+    def _describe_abort(self, result: Completion) -> InvalidInput:
         server = f"the generation server at {self._url}"
         reason = f"finish_reason {result.finish_reason!r}"
-        if n_aborted > limit:
-            raise NotReady(
-                f"{server} aborted {n_aborted} requests in every attempt, with {reason}; check the "
-                "server, then rerun the command to resume"
-            )
         return InvalidInput(f"{server} aborted a request, with {reason}")
+
+    def _check_control(self, control: Iterator[tuple[int, Body]], n_aborted: int) -> None:
+        """Raise NotReady unless the server completes a request that it has completed before."""
+        results: dict[int, Completion | InvalidInput] = {}
+        self._get_client().complete_all(control, results.__setitem__, lambda: None)
+        if not any(isinstance(one, Completion) and not one.is_aborted for one in results.values()):
+            raise NotReady(
+                f"the generation server at {self._url} aborted {n_aborted} requests in every "
+                "attempt, and completes no other; check the server, then rerun the command to "
+                "resume"
+            )
 
     def _prepare(self) -> None:
         """Make the server ready for requests."""
