@@ -111,8 +111,7 @@ def test_a_slow_reply_is_bought_once(n, settings, seconds):
 
 
 @pytest.mark.parametrize(
-    ("settings", "n_requests"),
-    [(GREEDY, 1), (GREEDY | {"attempts": 3}, 3), ({}, 3), ({"timeout_s": 120}, 3)],
+    ("settings", "n_requests"), [(GREEDY, 2), ({}, 3), ({"timeout_s": 120}, 3)]
 )
 def test_a_reply_that_is_always_cut_off_gets_the_substitute(settings, n_requests):
     server = SimulatedJudge(
@@ -120,6 +119,13 @@ def test_a_reply_that_is_always_cut_off_gets_the_substitute(settings, n_requests
     )
     assert server.score(20, **settings) == {0: SUBSTITUTE}
     assert server.bought[0] == n_requests
+
+
+def test_a_greedy_reply_that_varies_gets_all_its_attempts():
+    def answer(server, i):
+        return server.bought[i] < 3 and reply("Hm. " * 100 + str(server.bought[i]), "length")
+
+    assert SimulatedJudge(answer=answer).score(20, **GREEDY) == {}
 
 
 @pytest.mark.parametrize(("settings", "limit_s"), [({}, 200), ({"timeout_s": 120}, 120)])

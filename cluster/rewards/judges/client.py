@@ -92,6 +92,7 @@ class Completion(NamedTuple):
         is_cut_off: Whether the reply reached the token limit.
         is_abandoned: Whether the reply did not end in time, although the server answered others.
         is_unexplained: Whether it ended for a reason that may be either the prompt or the server.
+        message_hash: Equal for equal replies, whether or not they ended normally.
     """
 
     text: str
@@ -103,6 +104,7 @@ class Completion(NamedTuple):
     is_cut_off: bool = False
     is_abandoned: bool = False
     is_unexplained: bool = False
+    message_hash: int = 0
 
 
 class JudgeClient:
@@ -374,6 +376,7 @@ class JudgeClient:
             n_tokens,
             is_cut_off=finish in _CUT_OFF_FINISH_REASONS,
             is_unexplained=finish not in _NORMAL_FINISH_REASONS + _EARLY_FINISH_REASONS,
+            message_hash=hash(repr(message)),
         )
 
     def _record_usage(self, usage: Any, prompt: str) -> int:

@@ -75,7 +75,6 @@ class ExternalBackend:
         default_maximum: int,
     ) -> None:
         is_strict = is_given(config, "timeout_s")
-        has_given_attempts = is_given(config, "attempts")
         self.capacity = _create_capacity(config, default_maximum)
         self._config = config = apply_defaults(config)
         self._renderer, self._parser = renderer, VerdictParser(config)
@@ -83,8 +82,7 @@ class ExternalBackend:
         self._requests: dict[bytes, _Request] = {}
         self._cache: OrderedDict[bytes, float] = OrderedDict()
         self._controls: deque[Prompt] = deque(maxlen=N_CONTROLS)
-        is_greedy = (config.options or {}).get("temperature") == 0
-        self._repeats_cut_off = has_given_attempts or not is_greedy
+        self._is_greedy = (config.options or {}).get("temperature") == 0
         self._n_doubting = 0
         self._max_abandoned = MAX_ABANDONED
         self._label_tokens = LabelTokens(config, count)
@@ -210,6 +208,7 @@ class ExternalBackend:
             RewardError: A request failed, or the score is above the configured range.
         """
         was_unexplained = False
+        cut_off_hash = None
         for n_attempts in range(1, self._config.attempts + 1):
             completion = await self._send_until_ended(prompt)
             if completion.is_rejected:
@@ -233,8 +232,11 @@ class ExternalBackend:
                     return Rating(verdict, parts, n_tokens=completion.prompt_tokens)
                 return verdict
             was_unexplained |= completion.is_unexplained
-            if completion.is_cut_off and not self._repeats_cut_off:
-                break
+            if self._is_greedy and completion.is_cut_off:
+                # Batching can change even greedy replies, so only a repeated one is final.
+                if completion.message_hash == cut_off_hash:
+                    break
+                cut_off_hash = completion.message_hash
         if completion.server_fault:
             raise NotReady(
                 f"{self._client.name} did not complete its reply: {completion.excerpt}; retry, "
