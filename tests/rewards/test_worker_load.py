@@ -148,6 +148,9 @@ async def test_a_gateway_error_that_follows_one_response_is_no_outage(function, 
     assert not row["own"].sample_fault
     down.touch()
     assert await run(["a", "endless"], status=504) == ["not_ready"] * 2
+    n_runs = log.stat().st_size
+    assert await run(["a"] * 200, status=504) == ["not_ready"] * 200
+    assert log.stat().st_size - n_runs < 300, "the failures must share their controls"
     down.unlink()
     assert set(await run(["abc"] * 1000, status=504, share=0.3)) == {3, "not_ready"}
 

@@ -6,7 +6,10 @@ runs for too long. Retrying that response as an outage would fail its whole step
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import math
+import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from cluster.data.response import Response
@@ -14,10 +17,14 @@ from cluster.errors import NotReady, RewardError, ScoringFailed
 from cluster.rewards.workers.main import BEHIND_GATEWAY
 from cluster.rewards.workers.process import Result
 
+ScoreOne = Callable[[Response], Awaitable[Result]]
+
 N_TRIALS = 3
 """How often the response must fail again, each time after the controls have succeeded."""
 N_TRIALS_BY_CHANCE = 10
-"""The same once a response has recovered, which shows that the backend fails at random."""
+"""The same after a response has recovered, which suggests that the backend fails at random."""
+CHANCE_S = 600.0
+"""How long a recovery counts."""
 
 
 def is_gateway_error(result: Result) -> bool:
@@ -25,7 +32,7 @@ def is_gateway_error(result: Result) -> bool:
 
 
 class GatewayCheck:
-    """Tests the gateway errors of one function.
+    """Tests the gateway errors of one function, from one event loop.
 
     Args:
         select_controls: Returns responses that the function has recently scored.
@@ -33,30 +40,38 @@ class GatewayCheck:
 
     def __init__(self, select_controls: Callable[[], Sequence[Response]]) -> None:
         self._select_controls = select_controls
-        self._n_trials = N_TRIALS
+        self._recovered_at = -math.inf
+        self._lock = asyncio.Lock()
+        self._n_checks = 0
+        self._have_controls_passed = False
 
-    async def confirm(
-        self,
-        response: Response,
-        outage: RewardError,
-        score: Callable[[Response], Awaitable[Result]],
-    ) -> Result:
+    async def confirm(self, response: Response, outage: RewardError, score: ScoreOne) -> Result:
         """Return the response's result, or `outage` unless only this response keeps failing."""
         for n_trials in itertools.count(1):
-            if not await self._can_score_controls(score):
+            if not await self._check_controls(score):
                 return outage
             result = await score(response)
             if isinstance(result, float):
-                self._n_trials = N_TRIALS_BY_CHANCE
+                self._recovered_at = time.monotonic()
             if not is_gateway_error(result):
                 return result
-            if n_trials >= self._n_trials:
+            fails_at_random = time.monotonic() < self._recovered_at + CHANCE_S
+            if n_trials >= (N_TRIALS_BY_CHANCE if fails_at_random else N_TRIALS):
                 break
         # The controls may not reach the part of the backend that is down.
         message = outage.message.removesuffix(BEHIND_GATEWAY)
         return ScoringFailed(message).blame_sample(False)
 
-    async def _can_score_controls(self, score: Callable[[Response], Awaitable[Result]]) -> bool:
+    async def _check_controls(self, score: ScoreOne) -> bool:
+        """Return whether the controls pass. All who wait for a check share its result."""
+        n_checks = self._n_checks
+        async with self._lock:
+            if self._n_checks == n_checks:
+                self._have_controls_passed = await self._can_score_controls(score)
+                self._n_checks += 1
+            return self._have_controls_passed
+
+    async def _can_score_controls(self, score: ScoreOne) -> bool:
         controls = self._select_controls()
         for control in controls:
             if not isinstance(await score(control), float):
