@@ -174,6 +174,15 @@ def test_requests_that_a_working_server_always_aborts_are_skipped(server, sample
     assert f"skipped {96 - len(kept)} of 96" in capsys.readouterr().out
 
 
+def test_a_first_prompt_that_is_always_aborted_does_not_stop_the_stage(server, sample_logged):
+    def reply(asked):
+        is_first = asked["messages"] == CHATS[0]
+        return said("Ye", finish_reason="abort") if is_first else echo_seed(asked)
+
+    server.replies = [reply]
+    assert len(sample_logged([CHATS[0], *CHATS], n=16)[0]) == 32
+
+
 def test_requests_are_sent_again_after_the_server_has_stopped_aborting(server, sample_logged):
     server.replies = [echo_seed, *[said("Ye", finish_reason="abort")] * 34, echo_seed]
     assert len(sample_logged(n=8)[0]) == 24

@@ -341,8 +341,10 @@ class ServerGenerator(Generator):
         try:
             client.complete_all(list_missing(), store, report)
             while skipped.ends_round:
-                stored = (each for each in list_requests() if each[0] in responses.samples)
-                self._check_control(islice(stored, 1), len(skipped.aborted))
+                # Without a response, the last request is the least like those that were aborted.
+                control = next(iter(responses.samples), total - 1)
+                requests = islice(list_requests(), control, control + 1)
+                self._check_control(requests, len(skipped.aborted))
                 skipped.begin_round()
                 client.complete_all(list_missing(), store, report)
         except BaseException:
@@ -358,7 +360,7 @@ class ServerGenerator(Generator):
         return InvalidInput(f"{server} aborted a request, with {reason}")
 
     def _check_control(self, control: Iterator[tuple[int, Body]], n_aborted: int) -> None:
-        """Raise NotReady unless the server completes a request that it has completed before."""
+        """Raise NotReady unless the server completes the one request in `control`."""
         results: dict[int, Completion | InvalidInput] = {}
         self._get_client().complete_all(control, results.__setitem__, lambda: None)
         if not any(isinstance(one, Completion) and not one.is_aborted for one in results.values()):
