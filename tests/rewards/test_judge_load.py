@@ -121,6 +121,12 @@ def test_a_reply_that_is_always_cut_off_gets_the_substitute(settings, n_requests
     assert server.bought[0] == n_requests
 
 
+def test_a_server_that_has_repeated_a_greedy_reply_exactly_is_not_asked_again():
+    server = SimulatedJudge(answer=lambda _, i: i in (1, 5) and reply(None, "length"))
+    assert server.score(8, concurrency=1, **GREEDY) == {1: SUBSTITUTE, 5: SUBSTITUTE}
+    assert (server.bought[1], server.bought[5]) == (2, 1)
+
+
 def test_a_greedy_reply_that_varies_gets_all_its_attempts():
     def answer(server, i):
         return server.bought[i] < 3 and reply("Hm. " * 100 + str(server.bought[i]), "length")

@@ -82,7 +82,9 @@ class ExternalBackend:
         self._requests: dict[bytes, _Request] = {}
         self._cache: OrderedDict[bytes, float] = OrderedDict()
         self._controls: deque[Prompt] = deque(maxlen=N_CONTROLS)
-        self._is_greedy = (config.options or {}).get("temperature") == 0
+        # Batching can change even greedy replies, so this is None until a repetition has shown it.
+        is_greedy = (config.options or {}).get("temperature") == 0
+        self._is_deterministic = None if is_greedy else False
         self._n_doubting = 0
         self._max_abandoned = MAX_ABANDONED
         self._label_tokens = LabelTokens(config, count)
@@ -208,7 +210,7 @@ class ExternalBackend:
             RewardError: A request failed, or the score is above the configured range.
         """
         was_unexplained = False
-        cut_off_hash = None
+        previous = None
         for n_attempts in range(1, self._config.attempts + 1):
             completion = await self._send_until_ended(prompt)
             if completion.is_rejected:
@@ -219,6 +221,8 @@ class ExternalBackend:
                     "Check the judge's token limit and judge.timeout_s"
                 )
                 return _NoVerdict(message, may_be_outage=True)
+            self._note_repetition(previous, completion)
+            previous = completion
             verdict = self._parser.parse(completion.text, prompt.quotable)
             if verdict is not None and self._config.logprobs:
                 verdict = await self._weigh(completion)
@@ -232,11 +236,8 @@ class ExternalBackend:
                     return Rating(verdict, parts, n_tokens=completion.prompt_tokens)
                 return verdict
             was_unexplained |= completion.is_unexplained
-            if self._is_greedy and completion.is_cut_off:
-                # Batching can change even greedy replies, so only a repeated one is final.
-                if completion.message_hash == cut_off_hash:
-                    break
-                cut_off_hash = completion.message_hash
+            if self._is_deterministic and completion.is_cut_off:  # It would be cut off again.
+                break
         if completion.server_fault:
             raise NotReady(
                 f"{self._client.name} did not complete its reply: {completion.excerpt}; retry, "
@@ -252,6 +253,13 @@ class ExternalBackend:
             f"was {completion.excerpt}. Check the judge's prompt, range and token limit"
         )
         return _NoVerdict(message, completion.is_unexplained, must_recur=completion.is_unexplained)
+
+    def _note_repetition(self, first: Completion | None, second: Completion) -> None:
+        """Learn whether the server repeats a cut-off reply exactly. One variation disproves it."""
+        if first is None or not first.is_cut_off or second.server_fault:
+            return
+        if self._is_deterministic is not False:
+            self._is_deterministic = first.message_hash == second.message_hash
 
     def _note_judged(self, prompt: Prompt, n_attempts: int) -> None:
         """Keep a prompt as a control. One that needed several attempts is likely to fail again."""
