@@ -8,6 +8,11 @@ LINES = Path(__file__).with_name("superseded.txt").read_text().splitlines()
 SUPERSEDED = {line for line in LINES if line and not line.startswith("#")}
 
 
+def pytest_configure(config):
+    """The old path of a moved module must work, and is meant to warn."""
+    config.addinivalue_line("filterwarnings", r"ignore:cluster\.\S+ is now :DeprecationWarning")
+
+
 def pytest_ignore_collect(collection_path, config):
     return str(collection_path.relative_to(config.rootpath)) in SUPERSEDED or None
 
