@@ -35,7 +35,8 @@ class GatewayCheck:
     """Tests the gateway errors of one function, from one event loop.
 
     Args:
-        select_controls: Returns responses that the function has recently scored.
+        select_controls: Returns responses that the function has recently scored. It must not refer
+            to the pool, whose processes end with its last reference.
     """
 
     def __init__(self, select_controls: Callable[[], Sequence[Response]]) -> None:

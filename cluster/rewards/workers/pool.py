@@ -105,7 +105,7 @@ class WorkerPool:
         self._local = local()
         self._failed_controls: list[Response] = []
         self._recent: deque[tuple[float, Response]] = deque(maxlen=CONTROL_WINDOW)
-        self._gateway = GatewayCheck(self._select_controls)
+        self._gateway = GatewayCheck(partial(_select_controls, self._recent))
 
     @property
     def n_processes(self) -> int:
@@ -303,7 +303,7 @@ class WorkerPool:
         these trials is irregular, so that a backend that rejects every second request cannot
         produce the same pattern.
         """
-        controls = self._select_controls()
+        controls = _select_controls(self._recent)
         other = replace(response, text=controls[0].text if controls else NEUTRAL_TEXT)
         for trial in (response, other, other, response, *controls[1:], other, response):
             result = self._score_alone(trial, deadline, cancelled)
@@ -324,7 +324,7 @@ class WorkerPool:
 
         if self._config.rule is not None:  # A rule has no backend, so any other text tests it.
             return self._score_alone(_make_neutral(failed), deadline, cancelled) is not None
-        if controls := self._select_controls():
+        if controls := _select_controls(self._recent):
             return all(map(succeeds, controls))
         # A retry comes alone, and the neutral text may not need the backend that was found down.
         others = others or [each for each in self._failed_controls if each.text != failed.text]
@@ -332,18 +332,6 @@ class WorkerPool:
         if not (works := any(map(succeeds, untested))):
             self._failed_controls = [*untested, failed]
         return works
-
-    def _select_controls(self) -> list[Response]:
-        """Return up to two responses that were recently scored, to test the reward function with.
-
-        If they fail now, the function has an outage. One is the latest success. That alone is not
-        enough, because it may not need the function's backend: a response without code never
-        reaches a sandbox. The other has the highest reward, so it most likely needs the backend.
-        """
-        if not (recent := self._recent.copy()):  # other threads append to the original
-            return []
-        latest, best = recent[-1][1], max(reversed(recent), key=lambda scored: scored[0])[1]
-        return [latest] if best is latest else [latest, best]
 
     def _score_alone(
         self, response: Response, deadline: float | None, cancelled: Event
@@ -361,6 +349,19 @@ class WorkerPool:
         if process is None or process.killed:
             process = self._local.process = self._start_process()
         return process
+
+
+def _select_controls(successes: deque[tuple[float, Response]]) -> list[Response]:
+    """Return up to two responses that were recently scored, to test the reward function with.
+
+    If they fail now, the function has an outage. One is the latest success. That alone is not
+    enough, because it may not need the function's backend: a response without code never
+    reaches a sandbox. The other has the highest reward, so it most likely needs the backend.
+    """
+    if not (recent := successes.copy()):  # other threads append to the original
+        return []
+    latest, best = recent[-1][1], max(reversed(recent), key=lambda scored: scored[0])[1]
+    return [latest] if best is latest else [latest, best]
 
 
 def _split_by_call(calls: Sequence[int | None], n: int) -> Iterator[range]:
