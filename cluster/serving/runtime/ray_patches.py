@@ -430,6 +430,12 @@ def pause_routers() -> Iterator[None]:
     def pause() -> None:
         paused.set()
         resumed.wait()
+        # A config update that has arrived meanwhile would start a handle's tasks again.
+        asyncio.get_running_loop().call_soon(cancel_tasks)
+
+    def cancel_tasks() -> None:
+        for task in asyncio.all_tasks():
+            task.cancel()
 
     try:
         with optional_patch("pause Serve's handles"):

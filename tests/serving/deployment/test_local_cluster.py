@@ -1,5 +1,6 @@
 """What a process is left with after its own cluster stops. Runs as a script."""
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import time
 import pytest
 import ray
 from ray import serve
+from ray.serve._private.router import SingletonThreadRouter
 
 from cluster.serving.deployment.local_cluster import local_ray
 
@@ -29,9 +31,21 @@ if __name__ == "__main__":
     def echo(text):
         return text
 
+    async def report_metrics():
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            print("Ray has not been started", file=sys.stderr)
+
+    def shutdown_during_an_update(shutdown=ray.shutdown):
+        ray.shutdown = shutdown
+        loop = SingletonThreadRouter._asyncio_loop
+        loop.call_soon_threadsafe(loop.create_task, report_metrics())
+        shutdown()
+
     with local_ray(num_cpus=2, object_store_memory=100 * 2**20):
         handle = serve.run(echo.bind(), route_prefix=None)
         copy = ray.get(ray.put(handle))  # not in Serve's cache of handles
         assert [one.remote("a").result() for one in (handle, copy)] == ["a", "a"]
         time.sleep(5 * INTERVAL_S)
+        ray.shutdown = shutdown_during_an_update
     time.sleep(10 * INTERVAL_S)
