@@ -104,15 +104,15 @@ def make_accelerator(config: TrainConfig) -> Accelerator:
         cpu=config.device == "cpu",
         kwargs_handlers=[InitProcessGroupKwargs(backend=None, timeout=COLLECTIVE_TIMEOUT)],
     )
-    deepspeed = accelerator.state.deepspeed_plugin
-    if deepspeed is not None and deepspeed.is_auto("train_micro_batch_size_per_gpu"):
-        raise ConfigError(_NO_DEEPSPEED)  # Accelerate would ask for a DataLoader.
     launched = int(os.environ.get("WORLD_SIZE", "1"))
     if launched > accelerator.num_processes:
         raise ConfigError(
             f"{launched} training processes were launched but found no GPU, so each would train a "
             "separate model; set `device: cpu` for distributed training on the CPU"
         )
+    deepspeed = accelerator.deepspeed_plugin
+    if deepspeed is not None and deepspeed.is_auto("train_micro_batch_size_per_gpu"):
+        raise ConfigError(_NO_DEEPSPEED)  # Accelerate would ask for a DataLoader.
     return accelerator
 
 
