@@ -16,7 +16,7 @@ import httpx
 import psutil
 import pytest
 from support.serve_command import TEST_TIMEOUT_S, ray_node, run, started
-from support.serving import SHIPPED, config_file, until
+from support.serving import config_file, until
 
 from cluster import __version__
 from cluster.serving.deployment.local_cluster import free_port
@@ -68,7 +68,10 @@ class Service:
             },
             "Replica.user_config": {"model": "tiny"},
         }
-        self.config = config_file(folder, changes, SHIPPED)
+        released = folder / "released.yaml"  # A user keeps the config of the last release.
+        show = ["git", "show", f"{LAST_RELEASE}:serve_config.yaml"]
+        released.write_bytes(subprocess.check_output(show, cwd=ROOT))
+        self.config = config_file(folder, changes, released)
         block = {"name": "Rewards", "ray_actor_options": {"num_cpus": 0, "runtime_env": other_node}}
         edit(self.config, "  deployments:\n", f"  deployments:\n  - {json.dumps(block)}\n")
 
