@@ -90,7 +90,8 @@ class Site:
             self.edit("cluster/__init__.py", f'"{__version__}"', f'"{__version__}.post1"')
         file = self.clone / "ops/ray-cluster.yaml"
         file.write_text(self.fill_in(file.read_text()))
-        config_file(self.clone, SMALL_MODEL, SHIPPED).rename(self.clone / SHIPPED.name)
+        config = self.clone / SHIPPED.name  # The last release may reject a key of today's file.
+        config_file(self.clone, SMALL_MODEL, config).rename(config)
 
     def edit(self, name, old, new):
         file = self.clone / name
