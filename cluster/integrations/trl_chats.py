@@ -39,7 +39,7 @@ _UNKNOWN_TEMPLATE = (
     "named policy's template, which opens `<think>`"
 )
 _PASS_THE_VARIABLES = (
-    "if the named policy has the trainer's template, give the trainer `functools.partial(function, "
+    "name a policy with the trainer's template, and give the trainer `functools.partial(function, "
     "chat_template_kwargs=config.chat_template_kwargs)`"
 )
 _policies: WeakKeyDictionary[Any, PolicyTokens] = WeakKeyDictionary()
