@@ -62,6 +62,11 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     return type(name, (), methods | members)
 
 
+def is_facade(actor: Any) -> bool:
+    """Return whether this is the handle of an actor whose class comes from `make_facade`."""
+    return hasattr(actor, "handle_merged")
+
+
 def _make_control(name: str, forwarder: Callable[..., Any], group: str) -> Callable[..., Any]:
     """Return a method that takes a slot of `group`, but runs on the actor's main event loop.
 

@@ -1,5 +1,6 @@
 """Direct calls to the client actor, on Ray and over HTTP, against a service with fake GPUs."""
 
+import asyncio
 import os
 import time
 from functools import partial
@@ -145,6 +146,34 @@ def test_a_cancelled_call_raises_and_later_calls_succeed(client, gate):
         with pytest.raises(TaskCancelledError):
             get(ref)
     assert len(get(client.score.remote(["after"]))) == 1
+
+
+def test_a_client_works_outside_an_actor(plain_app):
+    async def score():
+        return await RewardClient(plain_app).score(["a"])
+
+    @ray.remote(num_cpus=0, max_calls=1)
+    def task():
+        return asyncio.run(score())
+
+    assert rewards(get(task.remote())) == rewards(get(connect(plain_app).score.remote(["a"])))
+
+
+def test_a_drain_does_not_end_a_users_actor_that_holds_a_client(plain_app):
+    @ray.remote(num_cpus=0)
+    class Trainer:
+        async def score_during_drain(self):
+            from cluster.serving.client import node_drain
+
+            node = ray.get_runtime_context().get_node_id()
+            node_drain.list_draining_nodes = lambda: {node: 0.0}  # The shared node must stay.
+            node_drain.POLL_INTERVAL_S = 0.0
+            return await RewardClient(plain_app).score(["a"])
+
+    trainer = Trainer.remote()
+    alone = rewards(get(connect(plain_app).score.remote(["a"])))
+    for _ in range(2):
+        assert rewards(get(trainer.score_during_drain.remote())) == alone
 
 
 @pytest.fixture
