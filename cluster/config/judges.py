@@ -18,6 +18,7 @@ from cluster.types import Stored
 _KEEP_SECRET = WrapValidator(lambda text, check: text if isinstance(text, Secret) else check(text))
 _TIMEOUT_S = DefaultFloat(120.0)
 _CONCURRENCY = DefaultInt(32)
+_ATTEMPTS = DefaultInt(3)
 
 OWN_APP = "self"
 """The value of `judge.app` that means the application of the config itself."""
@@ -75,7 +76,7 @@ class JudgeConfig(TracksOmitted):
     options: Mapping[str, Any] | None = None
     """Extra fields for each request to the judge, such as `temperature` and `max_tokens`. In a
     credential, such as `api_key`, `${NAME}` stands for an environment variable of the service."""
-    attempts: Annotated[int, Interval(ge=1, le=10)] = 3
+    attempts: Annotated[int, Interval(ge=1, le=10)] = _ATTEMPTS
     """Maximum number of times that the judge is queried until its reply contains a verdict."""
     timeout_s: Positive = _TIMEOUT_S
     """Timeout in seconds for each attempt. If it is left out, a reply may take longer while the

@@ -5,6 +5,7 @@ Time is virtual, and no default is scaled.
 
 import json
 import resource
+import statistics
 
 import pytest
 from support.simulated_judge import SUBSTITUTE, RateLimit, SimulatedJudge, grade, rejection, reply
@@ -110,21 +111,37 @@ def test_a_slow_reply_is_bought_once(n, settings, seconds):
     assert server.bought[0] == 1
 
 
-@pytest.mark.parametrize(
-    ("settings", "n_requests"), [(GREEDY, 2), ({}, 3), ({"timeout_s": 120}, 3)]
-)
-def test_a_reply_that_is_always_cut_off_gets_the_substitute(settings, n_requests):
+@pytest.mark.parametrize("settings", [GREEDY, {}, {"timeout_s": 120}])
+def test_a_reply_that_is_always_cut_off_gets_the_substitute(settings):
     server = SimulatedJudge(
         takes_s=lambda i: 2 if i else 50, answer=lambda _, i: not i and reply(None, "length")
     )
     assert server.score(20, **settings) == {0: SUBSTITUTE}
-    assert server.bought[0] == n_requests
+    assert server.bought[0] == 3
 
 
-def test_a_server_that_has_repeated_a_greedy_reply_exactly_is_not_asked_again():
-    server = SimulatedJudge(answer=lambda _, i: i in (1, 5) and reply(None, "length"))
-    assert server.score(8, concurrency=1, **GREEDY) == {1: SUBSTITUTE, 5: SUBSTITUTE}
-    assert (server.bought[1], server.bought[5]) == (2, 1)
+@pytest.mark.parametrize(("settings", "n_requests"), [(GREEDY, 1), (GREEDY | {"attempts": 3}, 3)])
+def test_a_server_that_always_repeats_cut_off_replies_is_asked_once(settings, n_requests):
+    server = SimulatedJudge(answer=lambda _, i: i % 2 and reply(None, "length"))
+    errors = server.score(200, concurrency=1, **settings)
+    assert errors == dict.fromkeys(range(1, 200, 2), SUBSTITUTE)
+    assert statistics.mode(server.bought[i] for i in range(101, 200, 2)) == n_requests
+
+
+@pytest.mark.parametrize("text", [None, "Hm. " * 100], ids=["hidden", "shown"])
+def test_one_reply_that_recurs_does_not_cost_others_their_attempts(text):
+    def answer(server, i):
+        is_cut_off = i == 1 or (i % 10 == 1 and server.bought[i] == 1)
+        return is_cut_off and reply(text, "length")
+
+    assert SimulatedJudge(answer=answer).score(100, concurrency=1, **GREEDY) == {1: SUBSTITUTE}
+
+
+def test_a_server_that_begins_to_vary_gets_all_attempts_again():
+    def answer(server, i):
+        return i % 2 and (i < 100 or server.bought[i] == 1) and reply(None, "length")
+
+    assert max(SimulatedJudge(answer=answer).score(200, concurrency=1, **GREEDY)) < 116
 
 
 def test_a_greedy_reply_that_varies_gets_all_its_attempts():

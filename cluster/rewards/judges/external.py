@@ -25,6 +25,7 @@ from cluster.errors import DeadlineExceeded, NotReady, RewardError, ScoringFaile
 from cluster.rewards.capacity import QUICK_SHARE, Capacity
 from cluster.rewards.judges.client import Completion, JudgeClient, RecordUsage, blame_config
 from cluster.rewards.judges.defaults import apply_defaults
+from cluster.rewards.judges.determinism import Determinism
 from cluster.rewards.judges.label_tokens import LabelTokens
 from cluster.rewards.judges.labels import read_logprobs
 from cluster.rewards.judges.length_control import LengthControl
@@ -75,6 +76,7 @@ class ExternalBackend:
         default_maximum: int,
     ) -> None:
         is_strict = is_given(config, "timeout_s")
+        has_given_attempts = is_given(config, "attempts")
         self.capacity = _create_capacity(config, default_maximum)
         self._config = config = apply_defaults(config)
         self._renderer, self._parser = renderer, VerdictParser(config)
@@ -82,9 +84,8 @@ class ExternalBackend:
         self._requests: dict[bytes, _Request] = {}
         self._cache: OrderedDict[bytes, float] = OrderedDict()
         self._controls: deque[Prompt] = deque(maxlen=N_CONTROLS)
-        # Batching can change even greedy replies, so this is None until a repetition has shown it.
         is_greedy = (config.options or {}).get("temperature") == 0
-        self._is_deterministic = None if is_greedy else False
+        self._determinism = Determinism(is_possible=is_greedy and not has_given_attempts)
         self._n_doubting = 0
         self._max_abandoned = MAX_ABANDONED
         self._label_tokens = LabelTokens(config, count)
@@ -221,7 +222,7 @@ class ExternalBackend:
                     "Check the judge's token limit and judge.timeout_s"
                 )
                 return _NoVerdict(message, may_be_outage=True)
-            self._note_repetition(previous, completion)
+            self._determinism.note(previous, completion)
             previous = completion
             verdict = self._parser.parse(completion.text, prompt.quotable)
             if verdict is not None and self._config.logprobs:
@@ -236,7 +237,7 @@ class ExternalBackend:
                     return Rating(verdict, parts, n_tokens=completion.prompt_tokens)
                 return verdict
             was_unexplained |= completion.is_unexplained
-            if self._is_deterministic and completion.is_cut_off:  # It would be cut off again.
+            if completion.is_cut_off and self._determinism.predict_recurrence():
                 break
         if completion.server_fault:
             raise NotReady(
@@ -253,13 +254,6 @@ class ExternalBackend:
             f"was {completion.excerpt}. Check the judge's prompt, range and token limit"
         )
         return _NoVerdict(message, completion.is_unexplained, must_recur=completion.is_unexplained)
-
-    def _note_repetition(self, first: Completion | None, second: Completion) -> None:
-        """Learn whether the server repeats a cut-off reply exactly. One variation disproves it."""
-        if first is None or not first.is_cut_off or second.server_fault:
-            return
-        if self._is_deterministic is not False:
-            self._is_deterministic = first.message_hash == second.message_hash
 
     def _note_judged(self, prompt: Prompt, n_attempts: int) -> None:
         """Keep a prompt as a control. One that needed several attempts is likely to fail again."""
