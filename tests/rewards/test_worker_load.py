@@ -5,6 +5,7 @@ import copy
 import dataclasses
 import os
 import pickle
+import time
 from functools import partial
 
 import psutil
@@ -14,6 +15,7 @@ from cluster import ClusterConfig
 from cluster.config import JudgeConfig, RewardConfig
 from cluster.config.given import is_given
 from cluster.config.loader import config_fields, parse_config
+from cluster.data.failures import component_error
 from cluster.rewards import backlog
 from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan
@@ -25,6 +27,7 @@ from cluster.serving.reward_state import RewardState
 
 MATH = {"rule": {"math": {}}}
 PLENTY = 2**50
+SLOW = pytest.mark.slow
 
 
 def make_plan(**rewards):
@@ -145,7 +148,7 @@ async def test_a_gateway_error_that_follows_one_response_is_no_outage(function, 
     question = Question(("Hi", "endless"), {"log": str(log), "status": 504}, {"own"})
     [row] = await components.compute([question], None)
     assert row["own"].message.endswith(RAISED.format("HTTPError"))
-    assert not row["own"].sample_fault
+    assert not component_error(row["own"]).sample_fault
     down.touch()
     assert await run(["a", "endless"], status=504) == ["not_ready"] * 2
     n_runs = log.stat().st_size
@@ -153,6 +156,42 @@ async def test_a_gateway_error_that_follows_one_response_is_no_outage(function, 
     assert log.stat().st_size - n_runs < 300, "the failures must share their controls"
     down.unlink()
     assert set(await run(["abc"] * 1000, status=504, share=0.3)) == {3, "not_ready"}
+
+
+@pytest.mark.parametrize("function", ["run_code", pytest.param("run_code_async", marks=SLOW)])
+@pytest.mark.parametrize("fault", ["gateway", pytest.param("crash", marks=SLOW), "value"])
+async def test_responses_that_need_no_backend_do_not_hide_its_outage(function, fault, tmp_path):
+    components = Components(make_plan(own={"call": f"support.sandbox_client:{function}"}))
+    down, expired = tmp_path / "down", tmp_path / "expired"
+    fields = {"down": str(down), "fault": fault}
+
+    async def score_code():
+        [row] = await components.compute([Question(("Hi", "more code"), fields, {"own"})], None)
+        error = component_error(row["own"])
+        return error.code, error.sample_fault
+
+    assert await score(components, ["code"], expired=str(expired), **fields) == [1]
+    down.touch()
+    assert await score(components, [f"prose {i}" for i in range(300)], **fields) == [0] * 300
+    assert await score_code() == ("scoring_failed" if fault == "value" else "not_ready", False)
+    expired.touch()  # The first response then says nothing about the backend.
+    assert await score_code() == ("scoring_failed", fault != "gateway")
+
+
+async def test_a_deadline_ends_the_wait_for_the_controls_of_another_call(tmp_path):
+    components = Components(make_plan(own={"call": "support.sandbox_client:run_held_or_fail"}))
+    hold, log = tmp_path / "hold", tmp_path / "log"
+    assert await score(components, ["a"], hold=str(hold), log=str(log)) == [1]
+    hold.touch()
+    first = asyncio.create_task(score(components, ["endless"]))
+    while log.stat().st_size < 2:
+        await asyncio.sleep(0.01)
+    question = Question(("Hi", "endless"), {}, {"own"})
+    [row] = await components.compute([question], time.monotonic() + 0.5)
+    assert row["own"].code in ("not_ready", "deadline_exceeded")
+    assert not first.done()
+    hold.unlink()
+    assert await first == ["scoring_failed"]
 
 
 @pytest.mark.slow

@@ -91,3 +91,28 @@ def run_behind_gateway(response, log, status, share=0.0, down="", **_):
 
 async def run_behind_gateway_async(response, log, status, share=0.0, down="", **_):
     return run_behind_gateway(response, log, status, share, down)
+
+
+def run_code(response, down, fault, expired="", **_):
+    """Give prose 0 without the sandbox, and code 1. While `down` exists, code meets `fault`."""
+    if response.startswith("prose"):
+        return 0
+    if os.path.exists(expired):
+        raise KeyError("this row's session has ended")
+    if os.path.exists(down):
+        if fault == "gateway":
+            raise_status(502, "urllib")
+        if fault == "crash":
+            os._exit(1)
+        raise ValueError("the sandbox gave no result")
+    return 1
+
+
+async def run_code_async(response, down, fault, expired="", **_):
+    return run_code(response, down, fault, expired)
+
+
+async def run_held_or_fail(response, hold="", log="", **_):
+    if response == "endless":
+        raise_status(504, "urllib")
+    return await run_async(response, [], hold, log)

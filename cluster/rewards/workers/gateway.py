@@ -10,10 +10,11 @@ import asyncio
 import itertools
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
 from cluster.data.response import Response
 from cluster.errors import NotReady, RewardError, ScoringFailed
+from cluster.rewards.workers.controls import Controls, rules_out_outage
 from cluster.rewards.workers.main import BEHIND_GATEWAY
 from cluster.rewards.workers.process import Result
 
@@ -32,22 +33,27 @@ def is_gateway_error(result: Result) -> bool:
 
 
 class GatewayCheck:
-    """Tests the gateway errors of one function, from one event loop.
+    """Tests the gateway errors of one function, from one event loop."""
 
-    Args:
-        select_controls: Returns responses that the function has recently scored. It must not refer
-            to the pool, whose processes end with its last reference.
-    """
-
-    def __init__(self, select_controls: Callable[[], Sequence[Response]]) -> None:
-        self._select_controls = select_controls
+    def __init__(self, controls: Controls) -> None:
+        self._controls = controls
         self._recovered_at = -math.inf
         self._lock = asyncio.Lock()
         self._n_checks = 0
         self._have_controls_passed = False
 
-    async def confirm(self, response: Response, outage: RewardError, score: ScoreOne) -> Result:
+    async def confirm(
+        self, response: Response, outage: RewardError, score: ScoreOne, deadline: float | None
+    ) -> Result:
         """Return the response's result, or `outage` unless only this response keeps failing."""
+        left_s = None if deadline is None else deadline - time.monotonic()
+        try:
+            async with asyncio.timeout(left_s):  # It may wait for the controls of another call.
+                return await self._run_trials(response, outage, score)
+        except TimeoutError:
+            return outage
+
+    async def _run_trials(self, response: Response, outage: RewardError, score: ScoreOne) -> Result:
         for n_trials in itertools.count(1):
             if not await self._check_controls(score):
                 return outage
@@ -73,7 +79,10 @@ class GatewayCheck:
             return self._have_controls_passed
 
     async def _can_score_controls(self, score: ScoreOne) -> bool:
-        controls = self._select_controls()
+        earlier = self._controls.select_earlier()
+        if earlier and not rules_out_outage(await score(earlier)):
+            return False
+        controls = self._controls.select_recent()
         for control in controls:
             if not isinstance(await score(control), float):
                 return False

@@ -7,15 +7,14 @@ other responses.
 An async function first tries each response in a `SharedWorker`, beside those of other calls. The
 pool's threads get only the responses that failed there, so a diagnosis delays nobody else.
 
-To decide whether a response caused a failure, the pool runs the function on *controls*: other
-responses that should succeed. If they fail too, the failure is an outage.
+To decide whether a response caused a failure, the pool runs the function on other responses
+that should succeed (`controls.py`). If they fail too, the failure is an outage.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import replace
@@ -28,6 +27,7 @@ from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, S
 from cluster.rewards.backlog import Backlog
 from cluster.rewards.capacity import Capacity
 from cluster.rewards.functions.sources import Sources, digest_sources
+from cluster.rewards.workers.controls import Controls, rules_out_outage
 from cluster.rewards.workers.gateway import GatewayCheck, is_gateway_error
 from cluster.rewards.workers.growing import GrowingExecutor
 from cluster.rewards.workers.limits import FirstCall
@@ -36,12 +36,6 @@ from cluster.rewards.workers.main import MAX_BATCH, OUT_OF_MEMORY, RAISED, Worke
 from cluster.rewards.workers.process import Result, WorkerProcess
 from cluster.rewards.workers.shared import SharedWorker
 
-CONTROL_WINDOW = 128
-"""The number of successfully scored responses to keep for testing the reward function later.
-
-After a failure, some are scored again as controls. If they now fail too, the cause is an outage
-rather than the response that failed first.
-"""
 UNTESTED_CONTROLS = 3
 """How many other responses of a batch to try when a reward function hangs or crashes on one.
 
@@ -104,8 +98,8 @@ class WorkerPool:
         self._n_batches = 0
         self._local = local()
         self._failed_controls: list[Response] = []
-        self._recent: deque[tuple[float, Response]] = deque(maxlen=CONTROL_WINDOW)
-        self._gateway = GatewayCheck(partial(_select_controls, self._recent))
+        self._controls = Controls()
+        self._gateway = GatewayCheck(self._controls)
 
     @property
     def n_processes(self) -> int:
@@ -155,7 +149,8 @@ class WorkerPool:
             for k, result in enumerate(results):
                 if isinstance(result, NotReady) and is_gateway_error(result):
                     score_one = partial(self._score_one, deadline=deadline, call=call)
-                    results[k] = await self._gateway.confirm(responses[batch[k]], result, score_one)
+                    response = responses[batch[k]]
+                    results[k] = await self._gateway.confirm(response, result, score_one, deadline)
             emit(dict(zip(batch, results, strict=True)))
             return results
 
@@ -215,7 +210,7 @@ class WorkerPool:
             ) is not None:
                 results[i] = result
                 if isinstance(result, float):
-                    self._recent.append((result, responses[i]))
+                    self._controls.add(result, responses[i])
         return results
 
     def _score_batch(
@@ -267,9 +262,9 @@ class WorkerPool:
                 raise _make_late_error()
             process = self._get_process()
             failure = process.score(batch, deadline, call, results)
-            self._recent.extend(
-                [(value, batch[i]) for i in batch if isinstance(value := results.get(i), float)]
-            )
+            for i, response in batch.items():
+                if isinstance(reward := results.get(i), float):
+                    self._controls.add(reward, response)
             if failure is None:
                 continue
             first = next(i for i in batch if i not in results)
@@ -303,12 +298,14 @@ class WorkerPool:
         these trials is irregular, so that a backend that rejects every second request cannot
         produce the same pattern.
         """
-        controls = _select_controls(self._recent)
+        controls = self._controls.select_recent()
         other = replace(response, text=controls[0].text if controls else NEUTRAL_TEXT)
         for trial in (response, other, other, response, *controls[1:], other, response):
             result = self._score_alone(trial, deadline, cancelled)
             if not (_is_value_error(result) if trial is response else isinstance(result, float)):
                 return False
+        if earlier := self._controls.select_earlier():
+            return not _is_value_error(self._score_alone(earlier, deadline, cancelled))
         return True
 
     def _can_score_controls(
@@ -324,7 +321,10 @@ class WorkerPool:
 
         if self._config.rule is not None:  # A rule has no backend, so any other text tests it.
             return self._score_alone(_make_neutral(failed), deadline, cancelled) is not None
-        if controls := _select_controls(self._recent):
+        earlier = self._controls.select_earlier()
+        if earlier and not rules_out_outage(self._score_alone(earlier, deadline, cancelled)):
+            return False
+        if controls := self._controls.select_recent():
             return all(map(succeeds, controls))
         # A retry comes alone, and the neutral text may not need the backend that was found down.
         others = others or [each for each in self._failed_controls if each.text != failed.text]
@@ -349,19 +349,6 @@ class WorkerPool:
         if process is None or process.killed:
             process = self._local.process = self._start_process()
         return process
-
-
-def _select_controls(successes: deque[tuple[float, Response]]) -> list[Response]:
-    """Return up to two responses that were recently scored, to test the reward function with.
-
-    If they fail now, the function has an outage. One is the latest success. That alone is not
-    enough, because it may not need the function's backend: a response without code never
-    reaches a sandbox. The other has the highest reward, so it most likely needs the backend.
-    """
-    if not (recent := successes.copy()):  # other threads append to the original
-        return []
-    latest, best = recent[-1][1], max(reversed(recent), key=lambda scored: scored[0])[1]
-    return [latest] if best is latest else [latest, best]
 
 
 def _split_by_call(calls: Sequence[int | None], n: int) -> Iterator[range]:

@@ -1,0 +1,81 @@
+"""Selects the *controls* of a reward function: responses that it has scored, and should again.
+
+If they fail now, the function has an outage. Some responses do not need its backend, as one without
+code never reaches a sandbox. The response with the highest reward most likely does.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from threading import Lock
+from typing import NamedTuple
+
+from cluster.data.response import Response
+from cluster.errors import ScoringFailed
+from cluster.rewards.workers.process import Result
+
+CONTROL_WINDOW = 128
+"""How many of the latest successes count as recent."""
+PERIOD_S = 900.0
+"""The best of the successes that leave the window is kept for two periods of this length."""
+
+
+class _Success(NamedTuple):
+    reward: float
+    response: Response
+
+
+class Controls:
+    """The successes of one function. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._recent: deque[_Success] = deque()
+        self._earlier: deque[_Success] = deque(maxlen=2)
+        self._period_end = -math.inf
+
+    def add(self, reward: float, response: Response) -> None:
+        with self._lock:
+            self._recent.append(_Success(reward, response))
+            if len(self._recent) > CONTROL_WINDOW:
+                self._keep_if_best(self._recent.popleft())
+
+    def select_recent(self) -> list[Response]:
+        """Return the latest success, and the best recent one if that is another."""
+        with self._lock:
+            if not self._recent:
+                return []
+            latest = self._recent[-1].response
+            best = _find_best(self._recent).response
+        return [latest] if best is latest else [latest, best]
+
+    def select_earlier(self) -> Response | None:
+        """Return an earlier success that is better than all recent ones, or None.
+
+        During an outage, the window fills with responses that do not need the backend.
+        """
+        with self._lock:
+            if not self._earlier:
+                return None
+            best = _find_best(self._earlier)
+            is_better = best.reward > _find_best(self._recent).reward
+        return best.response if is_better else None
+
+    def _keep_if_best(self, success: _Success) -> None:
+        now = time.monotonic()
+        if now >= self._period_end:
+            self._earlier.append(success)
+            self._period_end = now + PERIOD_S
+        elif success.reward >= self._earlier[-1].reward:
+            self._earlier[-1] = success
+
+
+def rules_out_outage(result: Result | None) -> bool:
+    """Return whether an earlier control passes. It may raise, because its row may have expired."""
+    return isinstance(result, float | ScoringFailed)
+
+
+def _find_best(successes: deque[_Success]) -> _Success:
+    return max(reversed(successes), key=lambda success: success.reward)
