@@ -183,6 +183,16 @@ def test_a_first_prompt_that_is_always_aborted_does_not_stop_the_stage(server, s
     assert len(sample_logged([CHATS[0], *CHATS], n=16)[0]) == 32
 
 
+def test_a_last_prompt_that_is_aborted_as_well_does_not_stop_it_either(server, sample_logged):
+    def reply(asked):
+        is_aborted = asked["messages"] == CHATS[0]
+        return said("Ye", finish_reason="abort") if is_aborted else echo_seed(asked)
+
+    server.replies = [reply]
+    chats = [CHATS[0], CHATS[0], CHATS[1], CHATS[1], CHATS[0]]
+    assert len(sample_logged(chats, n=16)[0]) == 32
+
+
 def test_requests_are_sent_again_after_the_server_has_stopped_aborting(server, sample_logged):
     server.replies = [echo_seed, *[said("Ye", finish_reason="abort")] * 34, echo_seed]
     assert len(sample_logged(n=8)[0]) == 24

@@ -18,7 +18,6 @@ from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import asdict
-from itertools import islice
 from pathlib import Path
 from random import Random
 
@@ -36,7 +35,7 @@ from cluster.rlhf.iterative.chat_format import ChatFormat
 from cluster.rlhf.iterative.child_process import ChildProcess
 from cluster.rlhf.iterative.completions import Body, Completion, CompletionClient
 from cluster.rlhf.iterative.response_log import ResponseLog, has_responses, open_response_log
-from cluster.rlhf.iterative.skipped_requests import SkippedRequests
+from cluster.rlhf.iterative.skipped_requests import SkippedRequests, select_controls
 from cluster.rlhf.policy import Policy, Sample, fetch_policy
 from cluster.types import Chat
 
@@ -341,10 +340,9 @@ class ServerGenerator(Generator):
         try:
             client.complete_all(list_missing(), store, report)
             while skipped.ends_round:
-                # Without a response, the last request is the least like those that were aborted.
-                control = next(iter(responses.samples), total - 1)
-                requests = islice(list_requests(), control, control + 1)
-                self._check_control(requests, len(skipped.aborted))
+                controls = select_controls(responses.samples, total)
+                requests = (each for each in list_requests() if each[0] in controls)
+                self._check_controls(requests, len(skipped.aborted))
                 skipped.begin_round()
                 client.complete_all(list_missing(), store, report)
         except BaseException:
@@ -359,10 +357,10 @@ class ServerGenerator(Generator):
         reason = f"finish_reason {result.finish_reason!r}"
         return InvalidInput(f"{server} aborted a request, with {reason}")
 
-    def _check_control(self, control: Iterator[tuple[int, Body]], n_aborted: int) -> None:
-        """Raise NotReady unless the server completes the one request in `control`."""
+    def _check_controls(self, controls: Iterator[tuple[int, Body]], n_aborted: int) -> None:
+        """Raise NotReady unless the server completes one of the requests in `controls`."""
         results: dict[int, Completion | InvalidInput] = {}
-        self._get_client().complete_all(control, results.__setitem__, lambda: None)
+        self._get_client().complete_all(controls, results.__setitem__, lambda: None)
         if not any(isinstance(one, Completion) and not one.is_aborted for one in results.values()):
             raise NotReady(
                 f"the generation server at {self._url} aborted {n_aborted} requests in every "

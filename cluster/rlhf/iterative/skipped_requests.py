@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 
 from cluster.errors import InvalidInput
 
@@ -40,3 +41,13 @@ class SkippedRequests:
             if self._n_rounds[index] < MAX_ROUNDS:
                 del self.errors[index]
         self.aborted.clear()
+
+
+def select_controls(completed: Iterable[int], total: int) -> set[int]:
+    """Return the indices of the requests that test whether the server still works.
+
+    Until one has been completed, they are spread out, because any prompt may be at fault.
+    """
+    for index in completed:
+        return {index}
+    return {total // 3, 2 * total // 3, total - 1}
