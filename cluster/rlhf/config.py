@@ -143,7 +143,7 @@ class GenerationConfig(Stored):
     retries: Annotated[int, Ge(0)] = 4
     """Number of times to retry a generation request after a transient failure."""
     timeout_s: Positive = 900.0
-    """Timeout in seconds for the generation server's startup and for each request."""
+    """Timeout in seconds for the generation server's startup, and for its silence in a request."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
