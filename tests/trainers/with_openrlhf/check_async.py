@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 import yaml
 from trainers import reference
-from trainers.reward_code.documented import PAGE, read_blocks
+from trainers.reasoning import GUIDE
+from trainers.reward_code.documented import read_blocks
 from trainers.runs import BATCH_SIZE, Run
 from trainers.service import VARIABLES, serving
 
@@ -32,7 +33,7 @@ FLAGS = f"""
 def run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("async")
     (folder / "my_reward.py").write_text(OWN_FILE)
-    rewards = yaml.safe_load(re.search(r"quality: \{.*", PAGE.read_text())[0])
+    rewards = yaml.safe_load(re.search(r"quality: \{.*", GUIDE)[0])
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(VARIABLES, "PYTHONPATH", f"{VARIABLES['PYTHONPATH']}{os.pathsep}{folder}")
         with serving(folder, {"args.rewards": rewards}, n_gpus=2) as service:
