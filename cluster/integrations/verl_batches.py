@@ -104,11 +104,13 @@ def score_in_place(prompts: Any, outputs: Any, n_rows: int, score: ScoreStep) ->
     own_keys = outputs.meta_info.get("reward_extra_keys", [])
     rollouts = [_read_item(prompts[i], outputs[i], own_keys) for i in range(n_rows)]
     scored = score(rollouts)
-    token_rewards = outputs.batch["rm_scores"].clone()
+    token_rewards = outputs.batch["rm_scores"]
     for i, (rollout, reward) in enumerate(zip(rollouts, scored.rewards, strict=True)):
         length = len(rollout.batch["responses"]) or None  # verl then uses the last position.
         _set_total(token_rewards[i, :length], reward)
-    outputs.batch["rm_scores"] = token_rewards  # A batch may store only what is assigned to it.
+    # A batch may store only what is assigned to it. A locked TensorDict already has the edits.
+    if not getattr(outputs.batch, "is_locked", False):
+        outputs.batch["rm_scores"] = token_rewards
     new_keys = [key for key in scored.keys[0] if key not in own_keys]
     for key in new_keys:
         values = [each[key] for each in scored.keys]

@@ -19,6 +19,16 @@ class Copies(UserDict):
         return copy.deepcopy(super().__getitem__(key))
 
 
+class LockedTensors(dict):
+    """Takes only edits of its tensors, like a TensorDict in shared memory."""
+
+    is_locked = True
+
+    def __setitem__(self, key, value):
+        assert not isinstance(value, torch.Tensor)
+        super().__setitem__(key, value)
+
+
 class Batch:
     def __init__(self, mapping, tensors, columns, meta_info):
         self.batch = mapping(tensors)
@@ -35,7 +45,7 @@ class Batch:
         )
 
 
-@pytest.mark.parametrize("mapping", [dict, Copies])
+@pytest.mark.parametrize("mapping", [dict, Copies, LockedTensors])
 def test_the_batch_has_the_totals_and_the_keys(mapping):
     """The responses have 2, 3 and 0 tokens. The last row pads the batch, and is not scored."""
     tensors = {
@@ -57,3 +67,5 @@ def test_the_batch_has_the_totals_and_the_keys(mapping):
     assert outputs.batch["rm_scores"].tolist() == [[0, 1.25, 0], [0.5, 0, 2], [0, 0, -1], [0, 1, 0]]
     assert outputs.non_tensor_batch["reward_cluster"][:3].tolist() == [0.25, 2.0, -1.0]
     assert outputs.meta_info["reward_extra_keys"] == ["acc", "reward_cluster"]
+    if mapping is not Copies:
+        assert outputs.batch["rm_scores"] is tensors["rm_scores"], "a user may hold this tensor"
