@@ -72,6 +72,7 @@ class Capacity:
         self._last_reply_s = 0.0
         self._first_after_shrink = 0
         self._has_succeeded_since = True
+        self._n_timeouts_at_minimum = 0
         self._last_rejected = 0
         self._calm_until = -math.inf
         self._failed: deque[int] = deque(maxlen=64)
@@ -90,6 +91,7 @@ class Capacity:
         """Record a reply. The limit grows only while it holds samples back."""
         seconds = time.monotonic() - ticket.sent_at
         self._n_successes += 1
+        self._n_timeouts_at_minimum = 0
         self._last_reply_s = seconds
         self._last_succeeded = max(self._last_succeeded, ticket.number)
         backlog = self.at_maximum if self.limit == self.maximum else self.below_maximum
@@ -123,6 +125,11 @@ class Capacity:
         """Record a timeout, and return whether a load above the new limit may have caused it."""
         if self._precedes_shrink(ticket):
             return True
+        if self.limit == self._minimum < self._initial:
+            self._n_timeouts_at_minimum += 1
+            if self._n_timeouts_at_minimum >= self._initial:
+                self._start_over()
+                return True
         seconds = max(self._timeout_s, time.monotonic() - ticket.sent_at)
         n_finished = (self._n_successes - ticket.n_successes) * self._timeout_s / seconds
         # The responses to one prompt may all hang, but a queue also slows the others, and
@@ -171,6 +178,12 @@ class Capacity:
 
     def _precedes_shrink(self, ticket: Ticket) -> bool:
         return ticket.number < self._first_after_shrink
+
+    def _start_over(self) -> None:
+        """Return to the first limit, because a function may wait until it has a full batch."""
+        self._shrink(self._initial)
+        self._known_good = self._rejected_limit = 0.0
+        self._n_timeouts_at_minimum = 0
 
     def _shrink(self, limit: float) -> None:
         self._limit = max(self._minimum, limit)

@@ -79,3 +79,15 @@ def test_a_few_samples_that_all_hang_do_not_lower_the_limit():
 def test_the_limit_grows_back_after_an_outage_and_never_beyond_the_maximum(seconds, n):
     *_, limits = run_step(n, 1000, lambda _, now: 99 if now < 60 else seconds)
     assert (min(limits), limits[-1], max(limits)) == (2, 64, 64)
+
+
+def test_the_limit_returns_if_nothing_succeeds_at_the_minimum():
+    capacity = Capacity(64, 64, TIMEOUT_S)
+    limits = []
+    for _ in range(40):
+        tickets = [capacity.note_sent(capacity.limit) for _ in range(capacity.limit)]
+        for ticket in tickets:
+            capacity.note_timeout(ticket)
+        limits.append(capacity.limit)
+    assert limits.count(2) >= 32, "the backend needs time for the abandoned requests"
+    assert 64 in limits[limits.index(2) :]
