@@ -62,9 +62,12 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     return type(name, (), methods | members)
 
 
-def is_facade(actor: Any) -> bool:
-    """Return whether this is the handle of an actor whose class comes from `make_facade`."""
-    return hasattr(actor, "handle_merged")
+def is_in_facade() -> bool:
+    """Return whether this process is a client actor of ours, rather than a user's own process."""
+    if not ray.is_initialized():
+        return False
+    context: Any = ray.get_runtime_context()
+    return context.get_actor_id() is not None and hasattr(context.current_actor, "handle_merged")
 
 
 def _make_control(name: str, forwarder: Callable[..., Any], group: str) -> Callable[..., Any]:

@@ -15,7 +15,7 @@ from typing import Any
 
 import ray
 
-from cluster.serving.client.actor_facade import is_facade
+from cluster.serving.client.actor_facade import is_in_facade
 from cluster.serving.runtime.ray_private import list_app_details, list_draining_nodes
 from cluster.serving.runtime.ray_session import guard_serve_call
 
@@ -34,9 +34,9 @@ def leave_draining_node(app: str, is_idle: Callable[[], bool]) -> None:
 
     A `RewardClient` that a user has created stays, because Ray may not restart its process.
     """
-    context: Any = ray.get_runtime_context()
-    if context.get_actor_id() is None or not is_facade(context.current_actor):
+    if not is_in_facade():
         return
+    context: Any = ray.get_runtime_context()
     arguments = context.current_actor, context.get_node_id(), app, is_idle
     threading.Thread(target=_watch, args=arguments, name="drain-watch", daemon=True).start()
 

@@ -11,6 +11,7 @@ import ray
 
 from cluster.serving import wire
 from cluster.serving.calls import CallOptions, EmitPart, ScoreResult
+from cluster.serving.client.actor_facade import is_in_facade
 from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.release import record_release
@@ -34,8 +35,9 @@ class RayBackend:
     def __init__(self, app: str) -> None:
         from cluster.engine.encoding.tokenizer import import_transformers_without_torch
 
-        follow_setting(app)
-        limit_worker_logs()
+        if is_in_facade():  # A user's process keeps its metrics and its logs.
+            follow_setting(app)
+            limit_worker_logs()
         record_release()
         enter_workplace()
         import_transformers_without_torch()

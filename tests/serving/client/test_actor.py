@@ -2,8 +2,12 @@
 
 import asyncio
 import os
+import subprocess
+import sys
+import threading
 import time
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,6 +20,8 @@ from cluster import RewardClient, RewardService, Score, connect, disconnect
 from cluster.errors import DeadlineExceeded, InvalidInput
 from cluster.serving.client import actor_call, named_actors
 from cluster.serving.deadline import Deadline
+from cluster.serving.runtime.ray_private import get_session_dir
+from cluster.serving.runtime.worker_logs import RECORDS
 
 pytestmark = pytest.mark.ray
 PROMPT = [{"role": "user", "content": "What is 2 + 2?"}]
@@ -157,6 +163,24 @@ def test_a_client_works_outside_an_actor(plain_app):
         return asyncio.run(score())
 
     assert rewards(get(task.remote())) == rewards(get(connect(plain_app).score.remote(["a"])))
+
+
+@pytest.mark.slow
+def test_a_client_can_be_created_before_ray_starts():
+    program = "import cluster, ray; cluster.RewardClient(); assert not ray.is_initialized()"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_client_leaves_the_logs_of_a_users_process_alone(plain_app):
+    @ray.remote(num_cpus=0, max_calls=1)
+    def list_records():
+        RewardClient(plain_app)
+        for thread in threading.enumerate():
+            if thread.name == "logs":
+                thread.join()
+        return list(Path(get_session_dir(), RECORDS).glob(f"*/*-{os.getpid()}"))
+
+    assert get(list_records.remote()) == []
 
 
 def test_a_drain_does_not_end_a_users_actor_that_holds_a_client(plain_app):
