@@ -178,6 +178,16 @@ async def test_responses_that_need_no_backend_do_not_hide_its_outage(function, f
     assert await score_code() == ("scoring_failed", fault != "gateway")
 
 
+async def test_an_earlier_control_is_not_used_while_rewards_differ(tmp_path):
+    components = Components(make_plan(own={"call": "support.sandbox_client:run_code"}))
+    fields = {"down": str(tmp_path / "down"), "fault": "value"}
+    assert await score(components, ["code"], **fields) == [1]
+    (tmp_path / "down").touch()
+    await score(components, ["prose", "half"] * 150, **fields)
+    [row] = await components.compute([Question(("Hi", "more code"), fields, {"own"})], None)
+    assert component_error(row["own"]).sample_fault
+
+
 async def test_a_deadline_ends_the_wait_for_the_controls_of_another_call(tmp_path):
     components = Components(make_plan(own={"call": "support.sandbox_client:run_held_or_fail"}))
     hold, log = tmp_path / "hold", tmp_path / "log"

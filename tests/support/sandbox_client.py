@@ -97,8 +97,10 @@ def run_code(response, down, fault, expired="", **_):
     """Give prose 0 without the sandbox, and code 1. While `down` exists, code meets `fault`."""
     if response.startswith("prose"):
         return 0
+    if response.startswith("half"):
+        return 0.5
     if os.path.exists(expired):
-        raise KeyError("this row's session has ended")
+        raise ConnectionRefusedError("this row's sandbox is gone")
     if os.path.exists(down):
         if fault == "gateway":
             raise_status(502, "urllib")

@@ -13,8 +13,6 @@ from threading import Lock
 from typing import NamedTuple
 
 from cluster.data.response import Response
-from cluster.errors import ScoringFailed
-from cluster.rewards.workers.process import Result
 
 CONTROL_WINDOW = 128
 """How many of the latest successes count as recent."""
@@ -52,16 +50,17 @@ class Controls:
         return [latest] if best is latest else [latest, best]
 
     def select_earlier(self) -> Response | None:
-        """Return an earlier success that is better than all recent ones, or None.
+        """Return an earlier and better success if all recent rewards are equal, or else None.
 
-        During an outage, the window fills with responses that do not need the backend.
+        During an outage, the window fills with responses that do not need the backend. The earlier
+        row may have expired, so it shows an outage only if it fails as the sample did.
         """
         with self._lock:
-            if not self._earlier:
+            recent = {success.reward for success in self._recent}
+            if not self._earlier or len(recent) > 1:
                 return None
             best = _find_best(self._earlier)
-            is_better = best.reward > _find_best(self._recent).reward
-        return best.response if is_better else None
+        return best.response if best.reward > recent.pop() else None
 
     def _keep_if_best(self, success: _Success) -> None:
         now = time.monotonic()
@@ -70,11 +69,6 @@ class Controls:
             self._period_end = now + PERIOD_S
         elif success.reward >= self._earlier[-1].reward:
             self._earlier[-1] = success
-
-
-def rules_out_outage(result: Result | None) -> bool:
-    """Return whether an earlier control passes. It may raise, because its row may have expired."""
-    return isinstance(result, float | ScoringFailed)
 
 
 def _find_best(successes: deque[_Success]) -> _Success:

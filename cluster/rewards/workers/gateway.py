@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 
 from cluster.data.response import Response
 from cluster.errors import NotReady, RewardError, ScoringFailed
-from cluster.rewards.workers.controls import Controls, rules_out_outage
+from cluster.rewards.workers.controls import Controls
 from cluster.rewards.workers.main import BEHIND_GATEWAY
 from cluster.rewards.workers.process import Result
 
@@ -80,7 +80,7 @@ class GatewayCheck:
 
     async def _can_score_controls(self, score: ScoreOne) -> bool:
         earlier = self._controls.select_earlier()
-        if earlier and not rules_out_outage(await score(earlier)):
+        if earlier and is_gateway_error(await score(earlier)):
             return False
         controls = self._controls.select_recent()
         for control in controls:

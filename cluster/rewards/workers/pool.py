@@ -27,7 +27,7 @@ from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, S
 from cluster.rewards.backlog import Backlog
 from cluster.rewards.capacity import Capacity
 from cluster.rewards.functions.sources import Sources, digest_sources
-from cluster.rewards.workers.controls import Controls, rules_out_outage
+from cluster.rewards.workers.controls import Controls
 from cluster.rewards.workers.gateway import GatewayCheck, is_gateway_error
 from cluster.rewards.workers.growing import GrowingExecutor
 from cluster.rewards.workers.limits import FirstCall
@@ -322,7 +322,7 @@ class WorkerPool:
         if self._config.rule is not None:  # A rule has no backend, so any other text tests it.
             return self._score_alone(_make_neutral(failed), deadline, cancelled) is not None
         earlier = self._controls.select_earlier()
-        if earlier and not rules_out_outage(self._score_alone(earlier, deadline, cancelled)):
+        if earlier and self._score_alone(earlier, deadline, cancelled) is None:
             return False
         if controls := self._controls.select_recent():
             return all(map(succeeds, controls))
