@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 from contextlib import contextmanager, suppress
 
 import ray
@@ -45,3 +46,9 @@ def frozen(process):
     finally:
         with suppress(ProcessLookupError):  # killed meanwhile
             os.kill(process, signal.SIGCONT)
+
+
+def join_threads(name):
+    for thread in threading.enumerate():
+        if thread.name == name:
+            thread.join()

@@ -4,7 +4,6 @@ import asyncio
 import os
 import subprocess
 import sys
-import threading
 import time
 from functools import partial
 from pathlib import Path
@@ -13,7 +12,7 @@ import numpy as np
 import pytest
 import ray
 from ray.exceptions import PendingCallsLimitExceeded, TaskCancelledError
-from support.processes import actors
+from support.processes import actors, join_threads
 from support.serving import TEST_TIMEOUT_S, expected, get, sequences, until
 
 from cluster import RewardClient, RewardService, Score, connect, disconnect
@@ -175,9 +174,7 @@ def test_a_client_leaves_the_logs_of_a_users_process_alone(plain_app):
     @ray.remote(num_cpus=0, max_calls=1)
     def list_records():
         RewardClient(plain_app)
-        for thread in threading.enumerate():
-            if thread.name == "logs":
-                thread.join()
+        join_threads("logs")
         return list(Path(get_session_dir(), RECORDS).glob(f"*/*-{os.getpid()}"))
 
     assert get(list_records.remote()) == []
@@ -191,13 +188,13 @@ def test_a_drain_does_not_end_a_users_actor_that_holds_a_client(plain_app):
 
             node = ray.get_runtime_context().get_node_id()
             node_drain.list_draining_nodes = lambda: {node: 0.0}  # The shared node must stay.
-            node_drain.POLL_INTERVAL_S = 0.0
-            return await RewardClient(plain_app).score(["a"])
+            client = RewardClient(plain_app)
+            join_threads("drain-watch")
+            return await client.score(["a"])
 
     trainer = Trainer.remote()
     alone = rewards(get(connect(plain_app).score.remote(["a"])))
-    for _ in range(2):
-        assert rewards(get(trainer.score_during_drain.remote())) == alone
+    assert rewards(get(trainer.score_during_drain.remote())) == alone
 
 
 @pytest.fixture
