@@ -5,7 +5,7 @@ import math
 import time
 from concurrent.futures import Future
 from contextlib import nullcontext
-from itertools import count, cycle
+from itertools import chain, count, cycle, repeat
 from types import SimpleNamespace
 
 import httpx
@@ -190,6 +190,36 @@ async def test_a_silent_connection_is_replaced_and_a_blocked_loop_costs_no_patie
     assert call.timeout_s >= 45, "a service before 0.4.0 responds only when it has finished"
     call.handle_response(HttpResponse(202, b'{"poll": "a", "idle_s": 0, "cause": ""}'))
     assert call.timeout_s <= 20
+
+
+async def call_with_lag(service, lag_s):
+    """Make a call whose requests after the first take `lag_s` to reach the service."""
+    options = CallOptions.create(1)
+    call = ScoreCall("http://localhost", ["Hi"], options, None, clock=time.monotonic)
+    delays_s = chain([0], repeat(lag_s))
+    while (body := call.build_next_body()) is not None:
+        try:
+            async with asyncio.timeout(call.timeout_s):
+                await asyncio.sleep(next(delays_s))
+                sent = await service.post(content=body, headers=call.build_headers())
+        except TimeoutError as error:
+            call.handle_failure(error)
+        else:
+            call.handle_response(HttpResponse(sent.status_code, sent.content, "5"))
+        await asyncio.sleep(call.pause_s)
+    return call.collect_results()[0]
+
+
+@pytest.mark.parametrize("lag_s", [25, 50])
+async def test_polls_wait_longer_for_a_service_that_is_short_of_cpu_time(lag_s):
+    assert await call_with_lag(Service(takes_s=200), lag_s) == SCORE
+
+
+async def test_longer_polls_do_not_extend_the_patience():
+    service = Service()
+    with pytest.raises(NotReady, match="gave up"):
+        await call_with_lag(service, 10**6)
+    assert 600 <= service.elapsed_s <= 635
 
 
 @pytest.mark.parametrize("stalls_at", [0, math.inf])

@@ -36,6 +36,7 @@ from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client import identity
 from cluster.serving.client.http.polling import (
+    MAX_POLL_GRACE_S,
     NO_RESPONSE,
     POLL_BODY,
     POLL_GRACE_S,
@@ -193,6 +194,7 @@ class ScoreCall:
         left_s = DEFAULT_PATIENCE_S if self._deadline is None else self._deadline - clock()
         self._expects_poll = left_s > 10 * (MAX_CHECK_INTERVAL_S + POLL_GRACE_S)
         self._has_polled = False
+        self._poll_grace_s = POLL_GRACE_S
         self.reset_retries()
 
     def build_next_body(self) -> bytes | None:
@@ -243,7 +245,8 @@ class ScoreCall:
         if self._deadline is not None:
             seconds = self._deadline - self._clock() + GRACE_S
         if self._polling.is_on and (self._has_polled or self._expects_poll):
-            seconds = min(seconds, self._timer.interval_s + POLL_GRACE_S)
+            grace_s = min(self._poll_grace_s, max(self._timer.left_s, POLL_GRACE_S))
+            seconds = min(seconds, self._timer.interval_s + grace_s)
         return max(seconds, MIN_TIMEOUT_S)
 
     def handle_response(self, response: HttpResponse) -> None:
@@ -313,6 +316,8 @@ class ScoreCall:
         raise_if_job_ended(self._url, error)
         if (overdue_s := self._clock() - self._silent_at) >= 0:
             self._expects_poll = False
+            if self._has_polled:  # Giving up on a busy service's responses would add to its load.
+                self._poll_grace_s = min(2 * self._poll_grace_s, MAX_POLL_GRACE_S)
             self._timer.extend(overdue_s)  # An async client's event loop may have been blocked.
         self._schedule_retry(str(error) or type(error).__name__)
         if self._polling.token:
