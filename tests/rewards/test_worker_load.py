@@ -162,30 +162,28 @@ async def test_a_gateway_error_that_follows_one_response_is_no_outage(function, 
 @pytest.mark.parametrize("fault", ["gateway", pytest.param("crash", marks=SLOW), "value"])
 async def test_responses_that_need_no_backend_do_not_hide_its_outage(function, fault, tmp_path):
     components = Components(make_plan(own={"call": f"support.sandbox_client:{function}"}))
-    down, expired = tmp_path / "down", tmp_path / "expired"
+    down = tmp_path / "down"
     fields = {"down": str(down), "fault": fault}
 
-    async def score_code():
-        [row] = await components.compute([Question(("Hi", "more code"), fields, {"own"})], None)
-        error = component_error(row["own"])
-        return error.code, error.sample_fault
-
-    assert await score(components, ["code"], expired=str(expired), **fields) == [1]
-    down.touch()
-    assert await score(components, [f"prose {i}" for i in range(300)], **fields) == [0] * 300
-    assert await score_code() == ("scoring_failed" if fault == "value" else "not_ready", False)
-    expired.touch()  # The first response then says nothing about the backend.
-    assert await score_code() == ("scoring_failed", fault != "gateway")
-
-
-async def test_an_earlier_control_is_not_used_while_rewards_differ(tmp_path):
-    components = Components(make_plan(own={"call": "support.sandbox_client:run_code"}))
-    fields = {"down": str(tmp_path / "down"), "fault": "value"}
     assert await score(components, ["code"], **fields) == [1]
-    (tmp_path / "down").touch()
-    await score(components, ["prose", "half"] * 150, **fields)
+    down.touch()
+    assert await score(components, ["prose", "half"] * 150, **fields) == [0, 0.5] * 150
     [row] = await components.compute([Question(("Hi", "more code"), fields, {"own"})], None)
-    assert component_error(row["own"]).sample_fault
+    error = component_error(row["own"])
+    assert error.code == ("scoring_failed" if fault == "value" else "not_ready")
+    assert not error.sample_fault
+
+
+@pytest.mark.parametrize("fault", ["gateway", pytest.param("crash", marks=SLOW), "value"])
+async def test_an_earlier_row_whose_sandbox_is_gone_shows_no_outage(fault, tmp_path):
+    components = Components(make_plan(own={"call": "support.sandbox_client:run_code"}))
+    assert await score(components, ["code"], down=str(tmp_path / "gone"), fault=fault) == [1]
+    (tmp_path / "gone").touch()
+    fields = {"down": "", "fault": fault}
+    await score(components, ["half"] * 300, **fields)
+    [row] = await components.compute([Question(("Hi", "broken"), fields, {"own"})], None)
+    error = component_error(row["own"])
+    assert (error.code, error.sample_fault) == ("scoring_failed", fault != "gateway")
 
 
 async def test_a_deadline_ends_the_wait_for_the_controls_of_another_call(tmp_path):

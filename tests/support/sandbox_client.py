@@ -93,15 +93,13 @@ async def run_behind_gateway_async(response, log, status, share=0.0, down="", **
     return run_behind_gateway(response, log, status, share, down)
 
 
-def run_code(response, down, fault, expired="", **_):
+def run_code(response, down, fault, **_):
     """Give prose 0 without the sandbox, and code 1. While `down` exists, code meets `fault`."""
     if response.startswith("prose"):
         return 0
     if response.startswith("half"):
         return 0.5
-    if os.path.exists(expired):
-        raise ConnectionRefusedError("this row's sandbox is gone")
-    if os.path.exists(down):
+    if response == "broken" or os.path.exists(down):
         if fault == "gateway":
             raise_status(502, "urllib")
         if fault == "crash":
@@ -110,8 +108,8 @@ def run_code(response, down, fault, expired="", **_):
     return 1
 
 
-async def run_code_async(response, down, fault, expired="", **_):
-    return run_code(response, down, fault, expired)
+async def run_code_async(response, down, fault, **_):
+    return run_code(response, down, fault)
 
 
 async def run_held_or_fail(response, hold="", log="", **_):

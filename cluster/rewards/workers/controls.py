@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from dataclasses import replace
 from threading import Lock
 from typing import NamedTuple
 
@@ -49,18 +50,20 @@ class Controls:
             best = _find_best(self._recent).response
         return [latest] if best is latest else [latest, best]
 
-    def select_earlier(self) -> Response | None:
-        """Return an earlier and better success if all recent rewards are equal, or else None.
+    def select_earlier(self, failed: Response) -> list[Response]:
+        """Return further controls if an earlier success is better than all recent ones.
 
         During an outage, the window fills with responses that do not need the backend. The earlier
-        row may have expired, so it shows an outage only if it fails as the sample did.
+        row may have expired, so the second control has its text in the row of `failed`. They show
+        an outage only if both fail as `failed` did.
         """
         with self._lock:
-            recent = {success.reward for success in self._recent}
-            if not self._earlier or len(recent) > 1:
-                return None
+            if not self._earlier:
+                return []
             best = _find_best(self._earlier)
-        return best.response if best.reward > recent.pop() else None
+            if best.reward <= _find_best(self._recent).reward:
+                return []
+        return [best.response, replace(failed, text=best.response.text)]
 
     def _keep_if_best(self, success: _Success) -> None:
         now = time.monotonic()

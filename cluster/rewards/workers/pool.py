@@ -304,9 +304,9 @@ class WorkerPool:
             result = self._score_alone(trial, deadline, cancelled)
             if not (_is_value_error(result) if trial is response else isinstance(result, float)):
                 return False
-        if earlier := self._controls.select_earlier():
-            return not _is_value_error(self._score_alone(earlier, deadline, cancelled))
-        return True
+        earlier = self._controls.select_earlier(response)
+        results = (self._score_alone(control, deadline, cancelled) for control in earlier)
+        return not (earlier and all(map(_is_value_error, results)))
 
     def _can_score_controls(
         self, failed: Response, others: Sequence[Response], deadline: float | None, cancelled: Event
@@ -321,8 +321,9 @@ class WorkerPool:
 
         if self._config.rule is not None:  # A rule has no backend, so any other text tests it.
             return self._score_alone(_make_neutral(failed), deadline, cancelled) is not None
-        earlier = self._controls.select_earlier()
-        if earlier and self._score_alone(earlier, deadline, cancelled) is None:
+        earlier = self._controls.select_earlier(failed)
+        results = (self._score_alone(control, deadline, cancelled) for control in earlier)
+        if earlier and all(result is None for result in results):
             return False
         if controls := self._controls.select_recent():
             return all(map(succeeds, controls))
