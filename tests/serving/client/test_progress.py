@@ -5,7 +5,7 @@ import math
 import time
 from concurrent.futures import Future
 from contextlib import nullcontext
-from itertools import chain, count, cycle, repeat
+from itertools import chain, count, cycle
 from types import SimpleNamespace
 
 import httpx
@@ -192,11 +192,11 @@ async def test_a_silent_connection_is_replaced_and_a_blocked_loop_costs_no_patie
     assert call.timeout_s <= 20
 
 
-async def call_with_lag(service, lag_s):
-    """Make a call whose requests after the first take `lag_s` to reach the service."""
+async def call_with_lag(service, lags_s):
+    """Make a call whose requests after the first take `lags_s` to reach the service."""
     options = CallOptions.create(1)
     call = ScoreCall("http://localhost", ["Hi"], options, None, clock=time.monotonic)
-    delays_s = chain([0], repeat(lag_s))
+    delays_s = chain([0], cycle(lags_s))
     while (body := call.build_next_body()) is not None:
         try:
             async with asyncio.timeout(call.timeout_s):
@@ -212,13 +212,19 @@ async def call_with_lag(service, lag_s):
 
 @pytest.mark.parametrize("lag_s", [25, 50])
 async def test_polls_wait_longer_for_a_service_that_is_short_of_cpu_time(lag_s):
-    assert await call_with_lag(Service(takes_s=200), lag_s) == SCORE
+    assert await call_with_lag(Service(takes_s=200), [lag_s]) == SCORE
+
+
+async def test_a_request_outlasts_silent_connections_between_prompt_polls():
+    service = Service(takes_s=800)
+    assert await call_with_lag(service, [0] * 10 + [10**6]) == SCORE
+    assert service.n_started == 1
 
 
 async def test_longer_polls_do_not_extend_the_patience():
     service = Service()
     with pytest.raises(NotReady, match="gave up"):
-        await call_with_lag(service, 10**6)
+        await call_with_lag(service, [10**6])
     assert 600 <= service.elapsed_s <= 635
 
 

@@ -187,7 +187,7 @@ class ScoreCall:
         self._finished: list[tuple[Request, dict[str, object]]] = []
         self._rescore_until: float | None = None
         self._deadline = options.deadline
-        self._unrouted_s = self._silent_at = 0.0
+        self._unrouted_s = self._sent_at = self._silent_at = 0.0
         self._popped: set[int] = set()
         # A service from before 0.4.0 responds only when it has finished, so a request is cut short
         # once at most, and not if that could make it miss its deadline.
@@ -209,7 +209,8 @@ class ScoreCall:
         if not self._polling.token:
             options = self._options.select(self._requests.list_indices())
             body = make_body(self._requests.build_items(), options, left_s)
-        self._silent_at = self._clock() + self.timeout_s
+        self._sent_at = self._clock()
+        self._silent_at = self._sent_at + self.timeout_s
         return body
 
     def build_headers(self) -> dict[str, str]:
@@ -257,6 +258,8 @@ class ScoreCall:
             NotReady: The server is not a reward service, or the retry timeout has expired.
             RewardError: The service rejected the whole call.
         """
+        if self._clock() - self._sent_at < self._timer.interval_s + POLL_GRACE_S:
+            self._poll_grace_s = POLL_GRACE_S
         indices, body = self._requests.list_indices(), response.parse_json()
         error = wire.get_error_record(body)
         if response.status in (401, 403):
