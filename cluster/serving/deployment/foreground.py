@@ -231,7 +231,7 @@ def wait_until_signalled() -> None:
 
 def _wait_for_signal() -> None:
     while True:
-        signal.pause()  # also returns for signals that Python code handles
+        time.sleep(0.2)  # `signal.pause` would miss a signal that another thread receives.
 
 
 def _get_first_runtime_env(schema: ServeDeploySchema) -> dict[str, Any] | None:

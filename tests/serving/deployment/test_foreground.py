@@ -4,6 +4,8 @@ import os
 import re
 import shutil
 import socket
+import subprocess
+import sys
 from contextlib import ExitStack
 from functools import partial
 from unittest.mock import Mock
@@ -378,3 +380,22 @@ def test_a_proxy_that_dies_at_startup_is_retried_unless_serve_is_gone(monkeypatc
     with pytest.raises(NotReady, match="is shutting down"):
         deploy(ServeDeploySchema(applications=[]))
     ray_private.deploy.assert_called_once()
+
+
+@pytest.mark.slow
+def test_a_signal_that_reaches_another_thread_ends_the_wait():
+    program = """
+import signal, threading, time
+from cluster.serving.deployment import foreground
+
+def interrupt():
+    while signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        time.sleep(0.01)
+    time.sleep(0.2)
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+signal.signal(signal.SIGTERM, signal.SIG_DFL)
+threading.Thread(target=interrupt).start()
+foreground.wait_until_signalled()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=300)
