@@ -306,7 +306,8 @@ class WorkerPool:
                 return False
         earlier = self._controls.select_earlier(response)
         results = (self._score_alone(control, deadline, cancelled) for control in earlier)
-        return not (earlier and all(map(_is_value_error, results)))
+        is_outage = bool(earlier) and all(map(_is_value_error, results))
+        return not is_outage
 
     def _can_score_controls(
         self, failed: Response, others: Sequence[Response], deadline: float | None, cancelled: Event
