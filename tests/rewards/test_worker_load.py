@@ -168,22 +168,35 @@ async def test_responses_that_need_no_backend_do_not_hide_its_outage(function, f
     assert await score(components, ["code"], **fields) == [1]
     down.touch()
     assert await score(components, ["prose", "half"] * 150, **fields) == [0, 0.5] * 150
-    [row] = await components.compute([Question(("Hi", "more code"), fields, {"own"})], None)
+    question = Question(("Hi", "def add"), {**fields, "name": "add"}, {"own"})
+    [row] = await components.compute([question], None)
     error = component_error(row["own"])
     assert error.code == ("scoring_failed" if fault == "value" else "not_ready")
     assert not error.sample_fault
 
 
 @pytest.mark.parametrize("fault", ["gateway", pytest.param("crash", marks=SLOW), "value"])
-async def test_an_earlier_row_whose_sandbox_is_gone_shows_no_outage(fault, tmp_path):
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_an_earlier_row_whose_sandbox_is_gone_shows_no_outage(fault, is_refused, tmp_path):
     components = Components(make_plan(own={"call": "support.sandbox_client:run_code"}))
-    assert await score(components, ["code"], down=str(tmp_path / "gone"), fault=fault) == [1]
-    (tmp_path / "gone").touch()
+    gone = tmp_path / "gone"
+    earlier_fault = "refused" if is_refused else fault
+    assert await score(components, ["code"], down=str(gone), fault=earlier_fault) == [1]
+    gone.touch()
     fields = {"down": "", "fault": fault}
-    await score(components, ["half"] * 300, **fields)
+    recent = ["prose", "half" if is_refused else "slow code"]
+    await score(components, recent * 150, **fields)
     [row] = await components.compute([Question(("Hi", "broken"), fields, {"own"})], None)
     error = component_error(row["own"])
     assert (error.code, error.sample_fault) == ("scoring_failed", fault != "gateway")
+
+
+async def test_controls_do_not_change_the_reward_of_a_retried_row():
+    call = "support.sandbox_client:run_once_per_rollout"
+    components = Components(make_plan(own={"call": call, "processes": 1}))
+    assert await score(components, ["right"], rollout="first") == [1]
+    assert await score(components, ["wrong"] * 300, rollout="second") == [0] * 300
+    assert await score(components, ["wrong"], rollout="unlucky") == [0]
 
 
 async def test_a_deadline_ends_the_wait_for_the_controls_of_another_call(tmp_path):

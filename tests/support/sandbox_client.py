@@ -93,23 +93,40 @@ async def run_behind_gateway_async(response, log, status, share=0.0, down="", **
     return run_behind_gateway(response, log, status, share, down)
 
 
-def run_code(response, down, fault, **_):
-    """Give prose 0 without the sandbox, and code 1. While `down` exists, code meets `fault`."""
-    if response.startswith("prose"):
+def run_code(response, down, fault, name="", **_):
+    """Give prose, and code without `name`, a reward without the sandbox, and other code 1.
+
+    While `down` exists, that code meets `fault`.
+    """
+    if response.startswith("prose") or name not in response:
         return 0
     if response.startswith("half"):
         return 0.5
     if response == "broken" or os.path.exists(down):
+        if fault == "refused":
+            raise ConnectionRefusedError("this row's sandbox is gone")
         if fault == "gateway":
             raise_status(502, "urllib")
         if fault == "crash":
             os._exit(1)
         raise ValueError("the sandbox gave no result")
-    return 1
+    return 0.9 if response == "slow code" else 1
 
 
-async def run_code_async(response, down, fault, **_):
-    return run_code(response, down, fault)
+async def run_code_async(response, down, fault, name="", **_):
+    return run_code(response, down, fault, name)
+
+
+REWARDS_BY_ROLLOUT = {}
+FAILED_ROLLOUTS = set()
+
+
+def run_once_per_rollout(response, rollout, **_):
+    """Cache each rollout's reward. The first attempt of the rollout "unlucky" gets status 502."""
+    if rollout == "unlucky" and rollout not in FAILED_ROLLOUTS:
+        FAILED_ROLLOUTS.add(rollout)
+        raise_status(502, "urllib")
+    return REWARDS_BY_ROLLOUT.setdefault(rollout, float(response == "right"))
 
 
 async def run_held_or_fail(response, hold="", log="", **_):

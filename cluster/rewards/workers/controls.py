@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from dataclasses import replace
 from threading import Lock
 from typing import NamedTuple
 
@@ -19,6 +18,8 @@ CONTROL_WINDOW = 128
 """How many of the latest successes count as recent."""
 PERIOD_S = 900.0
 """The best of the successes that leave the window is kept for two periods of this length."""
+MIN_DROP = 0.5
+"""The fall of the best reward, as a share of the recent rewards' range, that suggests an outage."""
 
 
 class _Success(NamedTuple):
@@ -50,20 +51,20 @@ class Controls:
             best = _find_best(self._recent).response
         return [latest] if best is latest else [latest, best]
 
-    def select_earlier(self, failed: Response) -> list[Response]:
-        """Return further controls if an earlier success is better than all recent ones.
+    def select_earlier(self) -> Response | None:
+        """Return an earlier success if it is much better than all recent ones, or else None.
 
         During an outage, the window fills with responses that do not need the backend. The earlier
-        row may have expired, so the second control has its text in the row of `failed`. They show
-        an outage only if both fail as `failed` did.
+        row may have expired, so it shows an outage only if it fails as the sample did.
         """
         with self._lock:
             if not self._earlier:
-                return []
+                return None
             best = _find_best(self._earlier)
-            if best.reward <= _find_best(self._recent).reward:
-                return []
-        return [best.response, replace(failed, text=best.response.text)]
+            recent = [success.reward for success in self._recent]
+        drop = best.reward - max(recent)
+        recent_range = max(recent) - min(recent)
+        return best.response if drop > MIN_DROP * recent_range else None
 
     def _keep_if_best(self, success: _Success) -> None:
         now = time.monotonic()

@@ -55,7 +55,7 @@ class GatewayCheck:
 
     async def _run_trials(self, response: Response, outage: RewardError, score: ScoreOne) -> Result:
         for n_trials in itertools.count(1):
-            if not await self._check_controls(response, score):
+            if not await self._check_controls(score):
                 return outage
             result = await score(response)
             if isinstance(result, float):
@@ -69,19 +69,18 @@ class GatewayCheck:
         message = outage.message.removesuffix(BEHIND_GATEWAY)
         return ScoringFailed(message).blame_sample(False)
 
-    async def _check_controls(self, failed: Response, score: ScoreOne) -> bool:
+    async def _check_controls(self, score: ScoreOne) -> bool:
         """Return whether the controls pass. All who wait for a check share its result."""
         n_checks = self._n_checks
         async with self._lock:
             if self._n_checks == n_checks:
-                self._have_controls_passed = await self._can_score_controls(failed, score)
+                self._have_controls_passed = await self._can_score_controls(score)
                 self._n_checks += 1
             return self._have_controls_passed
 
-    async def _can_score_controls(self, failed: Response, score: ScoreOne) -> bool:
-        earlier = self._controls.select_earlier(failed)
-        results = [await score(control) for control in earlier]
-        if results and all(map(is_gateway_error, results)):
+    async def _can_score_controls(self, score: ScoreOne) -> bool:
+        earlier = self._controls.select_earlier()
+        if earlier and is_gateway_error(await score(earlier)):
             return False
         controls = self._controls.select_recent()
         for control in controls:

@@ -304,10 +304,10 @@ class WorkerPool:
             result = self._score_alone(trial, deadline, cancelled)
             if not (_is_value_error(result) if trial is response else isinstance(result, float)):
                 return False
-        earlier = self._controls.select_earlier(response)
-        results = (self._score_alone(control, deadline, cancelled) for control in earlier)
-        is_outage = bool(earlier) and all(map(_is_value_error, results))
-        return not is_outage
+        if earlier := self._controls.select_earlier():
+            result = self._score_alone(earlier, deadline, cancelled)
+            return not _is_value_error(result)
+        return True
 
     def _can_score_controls(
         self, failed: Response, others: Sequence[Response], deadline: float | None, cancelled: Event
@@ -322,9 +322,8 @@ class WorkerPool:
 
         if self._config.rule is not None:  # A rule has no backend, so any other text tests it.
             return self._score_alone(_make_neutral(failed), deadline, cancelled) is not None
-        earlier = self._controls.select_earlier(failed)
-        results = (self._score_alone(control, deadline, cancelled) for control in earlier)
-        if earlier and all(result is None for result in results):
+        earlier = self._controls.select_earlier()
+        if earlier and self._score_alone(earlier, deadline, cancelled) is None:
             return False
         if controls := self._controls.select_recent():
             return all(map(succeeds, controls))
