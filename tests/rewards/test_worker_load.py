@@ -175,20 +175,41 @@ async def test_responses_that_need_no_backend_do_not_hide_its_outage(function, f
     assert not error.sample_fault
 
 
-@pytest.mark.parametrize("fault", ["gateway", pytest.param("crash", marks=SLOW), "value"])
-@pytest.mark.parametrize("is_refused", [False, True])
-async def test_an_earlier_row_whose_sandbox_is_gone_shows_no_outage(fault, is_refused, tmp_path):
+@pytest.mark.parametrize(
+    ("fault", "earlier_fault", "best_recent"),
+    [
+        ("gateway", "gateway", "slow code"),
+        pytest.param("crash", "crash", "slow code", marks=SLOW),
+        ("value", "value", "slow code"),
+        ("gateway", "refused", "half"),
+        pytest.param("crash", "refused", "half", marks=SLOW),
+        ("value", "refused", "half"),
+        pytest.param("gateway", "crash", "half", marks=SLOW),
+    ],
+)
+async def test_an_expired_row_is_no_outage_if_rewards_stay_high_or_it_fails_differently(
+    fault, earlier_fault, best_recent, tmp_path
+):
     components = Components(make_plan(own={"call": "support.sandbox_client:run_code"}))
     gone = tmp_path / "gone"
-    earlier_fault = "refused" if is_refused else fault
     assert await score(components, ["code"], down=str(gone), fault=earlier_fault) == [1]
     gone.touch()
     fields = {"down": "", "fault": fault}
-    recent = ["prose", "half" if is_refused else "slow code"]
-    await score(components, recent * 150, **fields)
+    rewards = await score(components, ["prose", best_recent] * 150, **fields)
+    assert rewards == [0, 0.5 if best_recent == "half" else 0.9] * 150
     [row] = await components.compute([Question(("Hi", "broken"), fields, {"own"})], None)
     error = component_error(row["own"])
     assert (error.code, error.sample_fault) == ("scoring_failed", fault != "gateway")
+
+
+async def test_an_earlier_control_that_succeeds_does_not_replace_the_recent_ones(tmp_path):
+    components = Components(make_plan(own={"call": "support.sandbox_client:run_code"}))
+    down = tmp_path / "down"
+    fields = {"down": str(down), "fault": "gateway"}
+    assert await score(components, ["code"], down="", fault="gateway") == [1]
+    assert await score(components, ["slow code"] * 300, **fields) == [0.9] * 300
+    down.touch()
+    assert await score(components, ["slow code"], **fields) == ["not_ready"]
 
 
 async def test_controls_do_not_change_the_reward_of_a_retried_row():

@@ -17,7 +17,7 @@ from cluster.data.response import Response
 CONTROL_WINDOW = 128
 """How many of the latest successes count as recent."""
 PERIOD_S = 900.0
-"""The best of the successes that leave the window is kept for two periods of this length."""
+"""The best of the successes that leave the window is kept at least this long."""
 MIN_DROP = 0.5
 """The fall of the best reward, as a share of the recent rewards' range, that suggests an outage."""
 

@@ -19,6 +19,7 @@ from cluster.rewards.workers.main import BEHIND_GATEWAY
 from cluster.rewards.workers.process import Result
 
 ScoreOne = Callable[[Response], Awaitable[Result]]
+TryOnce = Callable[[Response], Awaitable[Result | None]]
 
 N_TRIALS = 3
 """How often the response must fail again, each time after the controls have succeeded."""
@@ -28,15 +29,20 @@ CHANCE_S = 600.0
 """How long a recovery counts."""
 
 
-def is_gateway_error(result: Result) -> bool:
+def is_gateway_error(result: Result | None) -> bool:
     return isinstance(result, NotReady) and result.message.endswith(BEHIND_GATEWAY)
 
 
 class GatewayCheck:
-    """Tests the gateway errors of one function, from one event loop."""
+    """Tests the gateway errors of one function, from one event loop.
 
-    def __init__(self, controls: Controls) -> None:
+    `try_once` scores an earlier control, whose success must not displace the recent controls, and
+    whose crash must not fail a call.
+    """
+
+    def __init__(self, controls: Controls, try_once: TryOnce) -> None:
         self._controls = controls
+        self._try_once = try_once
         self._recovered_at = -math.inf
         self._lock = asyncio.Lock()
         self._n_checks = 0
@@ -80,7 +86,7 @@ class GatewayCheck:
 
     async def _can_score_controls(self, score: ScoreOne) -> bool:
         earlier = self._controls.select_earlier()
-        if earlier and is_gateway_error(await score(earlier)):
+        if earlier and is_gateway_error(await self._try_once(earlier)):
             return False
         controls = self._controls.select_recent()
         for control in controls:

@@ -99,7 +99,7 @@ class WorkerPool:
         self._local = local()
         self._failed_controls: list[Response] = []
         self._controls = Controls()
-        self._gateway = GatewayCheck(self._controls)
+        self._gateway = GatewayCheck(self._controls, self._try_once)
 
     @property
     def n_processes(self) -> int:
@@ -190,6 +190,15 @@ class WorkerPool:
     async def _score_one(self, response: Response, deadline: float | None, call: _Call) -> Result:
         [result] = await self._score_part([response], deadline, call)
         return result
+
+    async def _try_once(self, response: Response) -> Result | None:
+        """Score a response outside any call, and without recording its success."""
+        loop = asyncio.get_running_loop()
+        score = partial(self._score_alone, response, deadline=None, cancelled=Event())
+        try:
+            return await loop.run_in_executor(self._threads, score)
+        except RewardError as error:
+            return error
 
     async def _try_shared(
         self, responses: Sequence[Response], deadline: float | None
