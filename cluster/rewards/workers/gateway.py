@@ -11,15 +11,13 @@ import itertools
 import math
 import time
 from collections.abc import Awaitable, Callable
+from typing import NamedTuple
 
 from cluster.data.response import Response
 from cluster.errors import NotReady, RewardError, ScoringFailed
 from cluster.rewards.workers.controls import Controls
 from cluster.rewards.workers.main import BEHIND_GATEWAY
 from cluster.rewards.workers.process import Result
-
-ScoreOne = Callable[[Response], Awaitable[Result]]
-TryOnce = Callable[[Response], Awaitable[Result | None]]
 
 N_TRIALS = 3
 """How often the response must fail again, each time after the controls have succeeded."""
@@ -33,37 +31,47 @@ def is_gateway_error(result: Result | None) -> bool:
     return isinstance(result, NotReady) and result.message.endswith(BEHIND_GATEWAY)
 
 
-class GatewayCheck:
-    """Tests the gateway errors of one function, from one event loop.
+class Scorers(NamedTuple):
+    """The two ways in which a check runs the function.
 
-    `try_once` scores an earlier control, whose success must not displace the recent controls, and
-    whose crash must not fail a call.
+    Attributes:
+        score: Scores a response as a part of its call.
+        try_once: Scores an earlier control, whose success must not displace the recent controls,
+            and whose crash must not fail the call.
     """
 
-    def __init__(self, controls: Controls, try_once: TryOnce) -> None:
+    score: Callable[[Response], Awaitable[Result]]
+    try_once: Callable[[Response], Awaitable[Result | None]]
+
+
+class GatewayCheck:
+    """Tests the gateway errors of one function, from one event loop."""
+
+    def __init__(self, controls: Controls) -> None:
         self._controls = controls
-        self._try_once = try_once
         self._recovered_at = -math.inf
         self._lock = asyncio.Lock()
         self._n_checks = 0
         self._have_controls_passed = False
 
     async def confirm(
-        self, response: Response, outage: RewardError, score: ScoreOne, deadline: float | None
+        self, response: Response, outage: RewardError, scorers: Scorers, deadline: float | None
     ) -> Result:
         """Return the response's result, or `outage` unless only this response keeps failing."""
         left_s = None if deadline is None else deadline - time.monotonic()
         try:
             async with asyncio.timeout(left_s):  # It may wait for the controls of another call.
-                return await self._run_trials(response, outage, score)
+                return await self._run_trials(response, outage, scorers)
         except TimeoutError:
             return outage
 
-    async def _run_trials(self, response: Response, outage: RewardError, score: ScoreOne) -> Result:
+    async def _run_trials(
+        self, response: Response, outage: RewardError, scorers: Scorers
+    ) -> Result:
         for n_trials in itertools.count(1):
-            if not await self._check_controls(score):
+            if not await self._check_controls(scorers):
                 return outage
-            result = await score(response)
+            result = await scorers.score(response)
             if isinstance(result, float):
                 self._recovered_at = time.monotonic()
             if not is_gateway_error(result):
@@ -75,21 +83,21 @@ class GatewayCheck:
         message = outage.message.removesuffix(BEHIND_GATEWAY)
         return ScoringFailed(message).blame_sample(False)
 
-    async def _check_controls(self, score: ScoreOne) -> bool:
+    async def _check_controls(self, scorers: Scorers) -> bool:
         """Return whether the controls pass. All who wait for a check share its result."""
         n_checks = self._n_checks
         async with self._lock:
             if self._n_checks == n_checks:
-                self._have_controls_passed = await self._can_score_controls(score)
+                self._have_controls_passed = await self._can_score_controls(scorers)
                 self._n_checks += 1
             return self._have_controls_passed
 
-    async def _can_score_controls(self, score: ScoreOne) -> bool:
+    async def _can_score_controls(self, scorers: Scorers) -> bool:
         earlier = self._controls.select_earlier()
-        if earlier and is_gateway_error(await self._try_once(earlier)):
+        if earlier and is_gateway_error(await scorers.try_once(earlier)):
             return False
         controls = self._controls.select_recent()
         for control in controls:
-            if not isinstance(await score(control), float):
+            if not isinstance(await scorers.score(control), float):
                 return False
         return bool(controls)

@@ -28,7 +28,7 @@ from cluster.rewards.backlog import Backlog
 from cluster.rewards.capacity import Capacity
 from cluster.rewards.functions.sources import Sources, digest_sources
 from cluster.rewards.workers.controls import Controls
-from cluster.rewards.workers.gateway import GatewayCheck, is_gateway_error
+from cluster.rewards.workers.gateway import GatewayCheck, Scorers, is_gateway_error
 from cluster.rewards.workers.growing import GrowingExecutor
 from cluster.rewards.workers.limits import FirstCall
 from cluster.rewards.workers.machine import WorkerBudget
@@ -99,7 +99,7 @@ class WorkerPool:
         self._local = local()
         self._failed_controls: list[Response] = []
         self._controls = Controls()
-        self._gateway = GatewayCheck(self._controls, self._try_once)
+        self._gateway = GatewayCheck(self._controls)
 
     @property
     def n_processes(self) -> int:
@@ -149,8 +149,9 @@ class WorkerPool:
             for k, result in enumerate(results):
                 if isinstance(result, NotReady) and is_gateway_error(result):
                     score_one = partial(self._score_one, deadline=deadline, call=call)
+                    scorers = Scorers(score_one, self._try_once)
                     response = responses[batch[k]]
-                    results[k] = await self._gateway.confirm(response, result, score_one, deadline)
+                    results[k] = await self._gateway.confirm(response, result, scorers, deadline)
             emit(dict(zip(batch, results, strict=True)))
             return results
 
