@@ -31,6 +31,8 @@ ACCELERATION = 0.5
 """Above the limit that was last rejected, each round adds this share of the excess."""
 RECOVERY_S = 60.0
 """The time in which the limit returns to one that was rejected, as limits are per minute."""
+STALL_S = 1.0
+"""A limit that rejections have lowered grows by one whenever no request could be sent this long."""
 
 
 class Ticket(NamedTuple):
@@ -75,6 +77,8 @@ class Capacity:
         self._n_timeouts_at_minimum = 0
         self._last_rejected = 0
         self._calm_until = -math.inf
+        self._is_lowered_by_rejections = False
+        self._stalled_since = -math.inf
         self._failed: deque[int] = deque(maxlen=64)
 
     @property
@@ -85,7 +89,16 @@ class Capacity:
     def note_sent(self, n_in_flight: int) -> Ticket:
         """Record a request, which is one of `n_in_flight`."""
         self._n_sent += 1
+        self._stalled_since = time.monotonic()
         return Ticket(self._n_sent - 1, time.monotonic(), n_in_flight, self._n_successes)
+
+    def note_waiting(self) -> None:
+        """Record that the limit holds samples back, so that slow requests cannot block them."""
+        now = time.monotonic()
+        if self._is_lowered_by_rejections and now >= self._stalled_since + STALL_S:
+            self._limit = min(self.maximum, self._limit + 1)
+            self._stalled_since = now
+            self._has_succeeded_since = True  # The backend has accepted those in flight.
 
     def note_success(self, ticket: Ticket, has_waiting: bool) -> None:
         """Record a reply. The limit grows only while it holds samples back."""
@@ -120,6 +133,7 @@ class Capacity:
             self._rejected_limit = self._limit
             self._shrink(REJECTION_FACTOR * self._limit)
             self._known_good = self._limit
+            self._is_lowered_by_rejections = True
 
     def note_timeout(self, ticket: Ticket) -> bool:
         """Record a timeout, and return whether a load above the new limit may have caused it."""
@@ -189,3 +203,4 @@ class Capacity:
         self._limit = max(self._minimum, limit)
         self._first_after_shrink = self._n_sent
         self._has_succeeded_since = False
+        self._is_lowered_by_rejections = False

@@ -91,3 +91,19 @@ def test_the_limit_returns_if_nothing_succeeds_at_the_minimum():
         limits.append(capacity.limit)
     assert limits.count(2) >= 32, "the backend needs time for the abandoned requests"
     assert 64 in limits[limits.index(2) :]
+
+
+@pytest.mark.parametrize(("failure", "limit"), [("note_rejection", 42), ("note_timeout", 8)])
+def test_waiting_raises_only_a_limit_that_rejections_have_lowered(failure, limit):
+    async def wait():
+        capacity = Capacity(64, 64, TIMEOUT_S)
+        tickets = [capacity.note_sent(64) for _ in range(64)]
+        for ticket in tickets:
+            getattr(capacity, failure)(ticket)
+        for _ in range(42):
+            await asyncio.sleep(0.25)
+            capacity.note_waiting()
+        return capacity.limit
+
+    with virtual_time():
+        assert asyncio.run(wait()) == limit

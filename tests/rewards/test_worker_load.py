@@ -236,6 +236,26 @@ async def test_a_deadline_ends_the_wait_for_the_controls_of_another_call(tmp_pat
     assert await first == ["scoring_failed"]
 
 
+async def test_slow_responses_do_not_block_others_after_an_outage(tmp_path):
+    call = "support.sandbox_client:run_async"
+    components = Components(make_plan(own={"call": call, "timeout_s": 600}))
+    for _ in range(8):  # Each outage after a success halves the limit.
+        assert await score(components, ["a"] * 8, resets=1) == ["not_ready"] * 8
+        assert await score(components, ["a"]) == [1]
+    hold, log = tmp_path / "hold", tmp_path / "log"
+    hold.touch()
+    log.touch()
+    held = asyncio.create_task(score(components, ["ab"] * 2, hold=str(hold), log=str(log)))
+    try:
+        async with asyncio.timeout(30):
+            while log.stat().st_size < 2:
+                await asyncio.sleep(0.01)
+            assert await score(components, ["abc"]) == [3]
+    finally:
+        hold.unlink()
+    assert await held == [2, 2]
+
+
 @pytest.mark.slow
 async def test_samples_that_time_out_in_a_small_sandbox_get_their_rewards(tmp_path):
     plan = make_plan(own={"call": "support.sandbox_client:run_queued", "timeout_s": 3})

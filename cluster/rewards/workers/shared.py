@@ -144,6 +144,8 @@ class SharedWorker:
         for i, job in self._running.items():
             if job.cancelled_at == math.inf and job.future.cancelled():
                 changes[i], job.cancelled_at = None, time.monotonic()
+        if self._queue and len(self._running) >= self.capacity.limit:
+            self.capacity.note_waiting()
         limit = self.capacity.limit if self._n_timeouts < MAX_TIMEOUTS else 0
         started = []
         while self._queue and len(self._running) < limit:
