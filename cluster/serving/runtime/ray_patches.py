@@ -425,7 +425,7 @@ def stop_routers() -> None:
 def pause_routers() -> Iterator[None]:
     """Block the thread of Serve's handles. If it calls Ray during a shutdown, the process exits."""
     # Remove when a call during `ray.shutdown` raises instead of ending the process.
-    paused, resumed = threading.Event(), threading.Event()
+    paused, resumed, cancelled = threading.Event(), threading.Event(), threading.Event()
 
     def pause() -> None:
         paused.set()
@@ -436,6 +436,7 @@ def pause_routers() -> Iterator[None]:
     def cancel_tasks() -> None:
         for task in asyncio.all_tasks():
             task.cancel()
+        cancelled.set()
 
     try:
         with optional_patch("pause Serve's handles"):
@@ -446,6 +447,8 @@ def pause_routers() -> Iterator[None]:
         yield
     finally:
         resumed.set()
+        if paused.is_set():  # Otherwise the caller's next request could be cancelled too.
+            cancelled.wait(ROUTER_TIMEOUT_S)
 
 
 def disable_auto_init() -> None:

@@ -1,0 +1,29 @@
+"""Pausing the thread of Serve's handles while a process leaves Ray."""
+
+import asyncio
+import threading
+import time
+
+import pytest
+from ray.serve._private.router import SingletonThreadRouter
+
+from cluster.serving.runtime.ray_patches import pause_routers
+
+
+@pytest.fixture
+def router_loop(monkeypatch):
+    loop = asyncio.new_event_loop()
+    monkeypatch.setattr(SingletonThreadRouter, "_asyncio_loop", loop)
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    yield loop
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+def test_a_request_after_the_pause_is_not_cancelled(router_loop):
+    with pause_routers():
+        router_loop.call_soon_threadsafe(time.sleep, 0.1)  # an update that arrives meanwhile
+    request = asyncio.run_coroutine_threadsafe(asyncio.sleep(0.1, "answer"), router_loop)
+    assert request.result() == "answer"
