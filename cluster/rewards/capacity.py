@@ -98,7 +98,6 @@ class Capacity:
         if self._is_lowered_by_rejections and now >= self._stalled_since + STALL_S:
             self._limit = min(self.maximum, self._limit + 1)
             self._stalled_since = now
-            self._has_succeeded_since = True  # The backend has accepted those in flight.
 
     def note_success(self, ticket: Ticket, has_waiting: bool) -> None:
         """Record a reply. The limit grows only while it holds samples back."""
@@ -129,11 +128,15 @@ class Capacity:
             return
         was_calm = ticket.number < self._calm_until + 2 * CALM_REQUESTS
         length = SHORT_RUN if was_calm else LONG_RUN
-        if self._ends_run(ticket, length) and self._has_succeeded_since:
+        if not self._ends_run(ticket, length):
+            return
+        if self._has_succeeded_since:
             self._rejected_limit = self._limit
             self._shrink(REJECTION_FACTOR * self._limit)
             self._known_good = self._limit
             self._is_lowered_by_rejections = True
+        elif self._is_lowered_by_rejections:  # Take back what waiting has added.
+            self._limit = self._known_good
 
     def note_timeout(self, ticket: Ticket) -> bool:
         """Record a timeout, and return whether a load above the new limit may have caused it."""

@@ -107,3 +107,19 @@ def test_waiting_raises_only_a_limit_that_rejections_have_lowered(failure, limit
 
     with virtual_time():
         assert asyncio.run(wait()) == limit
+
+
+def test_slow_rejections_halve_the_limit_only_once():
+    async def reject():
+        capacity = Capacity(64, 64, TIMEOUT_S)
+        for _ in range(10):
+            tickets = [capacity.note_sent(capacity.limit) for _ in range(capacity.limit)]
+            for _ in range(3):
+                await asyncio.sleep(1)
+                capacity.note_waiting()
+            for ticket in tickets:
+                capacity.note_rejection(ticket)
+        return capacity.limit
+
+    with virtual_time():
+        assert asyncio.run(reject()) == 32
