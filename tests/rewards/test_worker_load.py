@@ -212,6 +212,25 @@ async def test_an_earlier_control_that_succeeds_does_not_replace_the_recent_ones
     assert await score(components, ["slow code"], **fields) == ["not_ready"]
 
 
+@pytest.mark.parametrize("function", ["run_held_or_fail", "run_held_or_fail_sync"])
+async def test_an_earlier_control_that_hangs_ends_with_its_call(function, tmp_path):
+    call = f"support.sandbox_client:{function}"
+    components = Components(make_plan(own={"call": call, "timeout_s": 600}))
+    hold, log = tmp_path / "hold", tmp_path / "log"
+    assert await score(components, ["best"], hold=str(hold), log=str(log)) == [4]
+    assert await score(components, ["a"] * 200) == [1] * 200
+    hold.touch()
+    try:
+        async with asyncio.timeout(60):
+            failing = asyncio.create_task(score(components, ["endless"]))
+            while log.stat().st_size < 2:
+                await asyncio.sleep(0.01)
+            failing.cancel()
+            assert await score(components, ["ab"]) == [2]
+    finally:
+        hold.unlink()
+
+
 async def test_controls_do_not_change_the_reward_of_a_retried_row():
     call = "support.sandbox_client:run_once_per_rollout"
     components = Components(make_plan(own={"call": call, "processes": 1}))

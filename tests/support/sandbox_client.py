@@ -133,3 +133,7 @@ async def run_held_or_fail(response, hold="", log="", **_):
     if response == "endless":
         raise_status(504, "urllib")
     return await run_async(response, [], hold, log)
+
+
+def run_held_or_fail_sync(response, hold="", log="", **_):
+    return asyncio.run(run_held_or_fail(response, hold, log))

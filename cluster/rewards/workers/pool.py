@@ -194,18 +194,26 @@ class WorkerPool:
 
     async def _try_once(self, response: Response) -> Result | None:
         """Score a response outside any call, and without recording its success."""
-        loop = asyncio.get_running_loop()
-        score = partial(self._score_alone, response, deadline=None, cancelled=Event())
+        if self._shared:
+            [future] = self._select_shared().submit([response])
+            return await asyncio.wrap_future(future)
+        cancelled = Event()
+        score = partial(self._score_alone, response, None, cancelled)
         try:
-            return await loop.run_in_executor(self._threads, score)
+            return await asyncio.get_running_loop().run_in_executor(self._threads, score)
         except RewardError as error:
             return error
+        finally:
+            cancelled.set()
+
+    def _select_shared(self) -> SharedWorker:
+        return min(self._shared, key=lambda each: each.load)
 
     async def _try_shared(
         self, responses: Sequence[Response], deadline: float | None
     ) -> dict[int, Result]:
         """Return the results that an async function gives beside the responses of other calls."""
-        worker = min(self._shared, key=lambda each: each.load)
+        worker = self._select_shared()
         futures = [asyncio.wrap_future(future) for future in worker.submit(responses)]
         try:
             left_s = None if deadline is None else deadline - time.monotonic()
