@@ -163,7 +163,7 @@ def test_every_query_returns_data_of_a_live_service(client, plain_app, prometheu
         time.sleep(1)  # nothing changes between scrapes
         return not queries
 
-    with httpx.Client(timeout=TEST_TIMEOUT_S) as http, suppress(AssertionError):
+    with httpx.Client(timeout=TEST_TIMEOUT_S) as http, suppress(TimeoutError):
         until(all_had_data)
     assert queries == set()
 
