@@ -236,7 +236,7 @@ def test_every_metric_reaches_rays_prometheus_endpoint(client):
         page = client.get(url).text
         return [series for series in patterns if not re.search(series, page)]
 
-    with contextlib.suppress(AssertionError):
+    with contextlib.suppress(TimeoutError):
         until(lambda: not missing())
     assert missing() == []
 
