@@ -425,7 +425,9 @@ def stop_routers() -> None:
 def pause_routers() -> Iterator[None]:
     """Block the thread of Serve's handles. If it calls Ray during a shutdown, the process exits."""
     # Remove when a call during `ray.shutdown` raises instead of ending the process.
-    paused, resumed, cancelled = threading.Event(), threading.Event(), threading.Event()
+    paused = threading.Event()
+    resumed = threading.Event()
+    cancelled = threading.Event()
 
     def pause() -> None:
         paused.set()
