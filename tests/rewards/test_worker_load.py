@@ -227,6 +227,9 @@ async def test_an_earlier_control_that_hangs_ends_with_its_call(function, tmp_pa
                 await asyncio.sleep(0.01)
             failing.cancel()
             assert await score(components, ["ab"]) == [2]
+            if function == "run_held_or_fail":  # Here "ab" does not wait for the control.
+                while not (tmp_path / "log.cancelled").exists():
+                    await asyncio.sleep(0.01)
     finally:
         hold.unlink()
 

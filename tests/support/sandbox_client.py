@@ -4,6 +4,7 @@ import asyncio
 import os
 import random
 import time
+from pathlib import Path
 
 
 def _connect(response, log, resets):
@@ -132,7 +133,12 @@ def run_once_per_rollout(response, rollout, **_):
 async def run_held_or_fail(response, hold="", log="", **_):
     if response == "endless":
         raise_status(504, "urllib")
-    return await run_async(response, [], hold, log)
+    try:
+        return await run_async(response, [], hold, log)
+    except asyncio.CancelledError:
+        if log:
+            Path(f"{log}.cancelled").touch()
+        raise
 
 
 def run_held_or_fail_sync(response, hold="", log="", **_):
