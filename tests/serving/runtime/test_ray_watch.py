@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -56,6 +57,37 @@ def check_death(program, process):
     check_message(program.log, "Error", process)
 
 
+@contextmanager
+def held_in_rollouts(program):
+    """Suspend PPO's only worker in a call, so that the trainer is waiting for it.
+
+    Otherwise Ray may die while the trainer stores its weights, and then ends it with status 1.
+    """
+    children = psutil.Process(program.pid).children(recursive=True)
+    [worker] = [each for each in children if get_title(each).startswith("ray::RolloutWorker")]
+
+    def suspend_in_call():
+        worker.suspend()
+        until(lambda: worker.status() == psutil.STATUS_STOPPED)
+        if get_title(worker).endswith(".rollouts"):
+            return True
+        worker.resume()
+        return False
+
+    try:
+        until(suspend_in_call)
+        yield
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            worker.kill()
+
+
+def get_title(process):
+    with suppress(psutil.NoSuchProcess):
+        return " ".join(process.cmdline()).strip()
+    return ""
+
+
 @pytest.fixture
 def env(lone_env):
     return lone_env | {"FORK_SERVERS": ""}  # Ray's processes must be the command's children.
@@ -80,7 +112,8 @@ def test_ppo(process, env, tmp_path, small_policy):
     (tmp_path / "ppo.yaml").write_text(json.dumps(config))
     with started(["ppo", "ppo.yaml"], env, tmp_path / "log", says="running") as training:
         until(lambda: any(file.read_text() for file in tmp_path.glob("run/log.jsonl")))
-        check_death(training, process)
+        with held_in_rollouts(training):
+            check_death(training, process)
 
 
 @pytest.mark.parametrize(
