@@ -61,7 +61,7 @@ def check_death(program, process):
 def held_in_rollouts(program):
     """Suspend PPO's only worker in a call, so that the trainer is waiting for it.
 
-    Otherwise Ray may die while the trainer stores its weights, and then ends it with status 1.
+    Ray would end a trainer that stored its weights just as the raylet died, with status 1.
     """
     children = psutil.Process(program.pid).children(recursive=True)
     [worker] = [each for each in children if get_title(each).startswith("ray::RolloutWorker")]
