@@ -23,7 +23,7 @@ from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http import proxy_errors
 
 ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE, OLD = "b08ee9c3", "0.8.0"
+LAST_RELEASE, OLD = "33a6a67b", "0.9.0"
 NEW = __version__ if __version__ != OLD else f"{OLD}.post1"
 KEY = "secret"
 POLICY_REASON, NEW_POLICY_REASON = "the initial number of replicas", "chosen by the new policy"

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.core]
 ROOT = Path(__file__).parents[3]
 RELEASES = [
     *("2a81930", "fffa6e9", "4734fb2", "6470f96e"),
-    *("c4804704", "550a0b4a", "d25818aa", "ad60e429", "8112b254", "b08ee9c3"),
+    *("c4804704", "550a0b4a", "d25818aa", "ad60e429", "8112b254", "b08ee9c3", "33a6a67b"),
 ]
 CHAT = ("Hi", "Yes")
 TRAINER = """

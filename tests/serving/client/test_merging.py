@@ -55,6 +55,8 @@ asyncio.run(main())
         pytest.param("8112b254", "", id="service of 0.7.0"),
         pytest.param("b08ee9c3", "", id="service of 0.8.0"),
         pytest.param("", "b08ee9c3", id="client of 0.8.0"),
+        pytest.param("33a6a67b", "", id="service of 0.9.0"),
+        pytest.param("", "33a6a67b", id="client of 0.9.0"),
     ],
 )
 def test_a_merged_call_gets_what_it_gets_alone(
