@@ -61,7 +61,7 @@ class RewardConfig(TracksOmitted):
     the Serve deployment `Rewards`. If it is left out, `math` starts up to 8 while samples wait."""
     memory_mib: Annotated[int, Ge(64)] = 2048
     """Memory limit in MiB of each subprocess that runs this component's rule or Python function.
-    What a function loads at import does not count, nor, with the default, what its first call
+    What it loads at import does not count, nor, with the default, what a function's first call
     loads."""
     max_failure_rate: Annotated[float, Interval(ge=0, le=1)] = 0.9
     """Highest fraction of a training job's recent samples on which this component may fail and

@@ -21,6 +21,8 @@ from operator import attrgetter
 from socket import gaierror
 from typing import Any
 
+import psutil
+
 from cluster.config import RewardConfig, RuleConfig
 from cluster.data.failures import TIMED_OUT
 from cluster.data.response import Response
@@ -109,8 +111,7 @@ def main(connection: Connection, parent: int) -> None:
         send(error)
         return
     if config.rule is not None:  # a function could catch the error, so its parent watches it
-        limit = config.memory_mib * 2**20
-        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+        _limit_further_memory(config.memory_mib * 2**20)
     is_async = inspect.iscoroutinefunction(function)
     shield.finish_loading()
     send((not is_async, inputs, importer.finish_loading()))
@@ -127,6 +128,15 @@ def main(connection: Connection, parent: int) -> None:
             with calling():
                 result = _call_function(function, response)
             send((i, result))
+
+
+def _limit_further_memory(n_bytes: int) -> None:
+    """Let this process reserve `n_bytes` more. What its imports reserved depends on the machine."""
+    limit = psutil.Process().memory_info().data + n_bytes
+    _, inherited = resource.getrlimit(resource.RLIMIT_DATA)
+    if n_bytes <= inherited < limit:  # A still lower `ulimit -d` fails the start, and no sample.
+        limit = inherited
+    resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
 
 
 def _call_function(function: Callable[[Response], Any], response: Response) -> float | RewardError:

@@ -43,6 +43,8 @@ They let the subprocess of an async function report the timeout itself, without 
 BULK_RESULTS = 8
 """If a reward subprocess has more than this many responses left to score, the parent pauses briefly
 before each read of the pipe, so that it gets several results at once."""
+RULE_VARIABLES = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
+"""Rules gain nothing from BLAS threads, each of which reserves memory."""
 Result = float | RewardError
 
 
@@ -80,13 +82,16 @@ class WorkerProcess:
         self._connection = Connection(os.dup(own_end.fileno()))
         self._reader = ResultReader(self._connection.fileno())
         command = [sys.executable, "-m", "cluster.rewards.workers.main"]
+        variables = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+        if config.rule is not None:
+            variables |= RULE_VARIABLES
         with contextlib.closing(child_end):
             self._process = subprocess.Popen(
                 [*command, str(child_end.fileno()), str(os.getpid())],
                 pass_fds=[child_end.fileno()],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,  # so that `kill` also ends its child processes
-                env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                env=variables,
             )
         self._kill_group = weakref.finalize(self, _kill_group, self._process)
         self._kill_group.atexit = False
