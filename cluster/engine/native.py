@@ -14,12 +14,13 @@ import logging
 import os
 import shlex
 import shutil
-import stat
 import subprocess
 import tempfile
 from pathlib import Path
 
 import torch
+
+from cluster.engine.kernel_cache import CACHE_VARIABLE, ensure_cache_folder, ensure_local_folder
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,7 @@ def load_library(source: Path, features: tuple[str, ...]) -> ctypes.CDLL | None:
     build_inputs = source.read_bytes() + headers + "\0".join(command).encode()
     name = f"{source.stem}-{hashlib.sha256(build_inputs).hexdigest()[:16]}.so"
     try:
-        return _load([*command, str(source)], ensure_cache_folder() / name)
+        return _load_cached([*command, str(source)], name)
     except (OSError, RuntimeError, subprocess.SubprocessError) as error:
         _report_failure(source, (getattr(error, "stderr", None) or str(error)).strip())
         return None
@@ -102,26 +103,14 @@ def has_c_compiler() -> bool:
     return any(map(shutil.which, names))
 
 
-def ensure_cache_folder() -> Path:
-    """Create and return the folder for compiled libraries.
-
-    The folder holds executable code, so only the current user may have write access to it.
-
-    Raises:
-        OSError: Other users could write to the folder.
-        RuntimeError: The user has no home directory.
-    """
-    root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    folder = root / "reward-cluster"
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    status = folder.lstat()
-    others_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or others_write:
-        raise OSError(
-            f"the kernel cache {folder} must be a folder that only the current user can write to; "
-            "fix its permissions, or set XDG_CACHE_HOME to another folder"
-        )
-    return folder
+def _load_cached(command: list[str], name: str) -> ctypes.CDLL:
+    folder = ensure_cache_folder()
+    try:
+        return _load(command, folder / name)
+    except OSError:  # The home folder is read-only, or is mounted with `noexec`.
+        if os.environ.get(CACHE_VARIABLE):
+            raise
+        return _load(command, ensure_local_folder() / name)
 
 
 def _load(command: list[str], library: Path) -> ctypes.CDLL:

@@ -59,7 +59,6 @@ def test_compiler_errors_are_logged(library, caplog):
         ({}, 0o770, "set XDG_CACHE_HOME"),
         ({}, 0o707, "set XDG_CACHE_HOME"),
         ({"XDG_CACHE_HOME": __file__}, 0o700, "Not a directory"),
-        ({"XDG_CACHE_HOME": ""}, 0o700, "no home"),
         ({"CXX": "no-such-compiler"}, 0o700, "no C++ compiler"),
         ({"CXX": "env -u LANG no-such-argument"}, 0o700, "no-such-argument"),
     ],
@@ -68,8 +67,7 @@ def test_no_library_is_built_without_a_private_cache_and_a_compiler(
     library, caplog, environment, mode, message
 ):
     ensure_cache_folder().chmod(mode)
-    homeless = patch("pathlib.Path.home", side_effect=RuntimeError("no home"))
-    with homeless, patch.dict("os.environ", {"CXX": "false"} | environment):
+    with patch.dict("os.environ", {"CXX": "false"} | environment):
         assert library() is None
     assert message in caplog.text
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.overrides import handle_torch_function, has_torch_function
 
+from cluster.engine.kernel_cache import ensure_triton_cache
 from cluster.engine.kernels.eager import FP8, FP8_MAX, MIN_SCALE
 from cluster.engine.native import has_c_compiler
 
@@ -109,6 +110,7 @@ def launch(
 @functools.cache
 def load_kernel(name: str) -> Any:
     """Return a Triton kernel by name. Triton is imported on the first call."""
+    ensure_triton_cache()
     return getattr(import_module("cluster.engine.kernels.gpu_triton"), name)
 
 
