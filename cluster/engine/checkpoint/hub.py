@@ -7,8 +7,10 @@ local cache is used as it is, unless a download of the small files is known to b
 
 from __future__ import annotations
 
+import errno
 import glob
 import io
+import os
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -25,6 +27,7 @@ from cluster.errors import ModelRefused
 SMALL_SUFFIXES = (".json", ".jinja", ".txt", ".model", ".tiktoken", ".spm", ".codes", ".py")
 SMALL_TENSOR_FILES = ("adapter_model", "value_head")
 PROGRESS_INTERVAL_S = 10
+UNWRITABLE_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR)
 ABANDONED_AFTER_S = 3600
 """A younger partial file may still be written to, where the file system has no working locks."""
 
@@ -116,6 +119,7 @@ def download_weights(snapshot: Snapshot) -> None:
     try:
         _download(snapshot.model, snapshot.commit, missing)
     except Exception as error:  # The type depends on the Hub client's HTTP library.
+        _reject_unwritable_cache(snapshot.model, error)
         raise ModelRefused(
             f"the download of {snapshot.model!r} failed: {_summarize_error(error)}. Check the "
             "network and the free disk space, then retry; completed files stay in the cache"
@@ -161,6 +165,8 @@ def _look_up_snapshot(model: str, revision: str) -> Snapshot:
         try:
             folder, sizes = _list_files(model, revision)
         except Exception as error:  # The type depends on the Hub client's HTTP library.
+            if _find_cached_folder(model, revision) is None:
+                _reject_unwritable_cache(model, error)
             problem = f"the Hub request for it failed ({_summarize_error(error)})"
         else:
             return _download_small_files(Snapshot(model, folder, sizes))
@@ -212,6 +218,8 @@ def _download_small_files(snapshot: Snapshot) -> Snapshot:
     try:
         _download(snapshot.model, snapshot.commit, names)
     except Exception as error:
+        offline = ". If the cache has every file that the model needs, set HF_HUB_OFFLINE=1"
+        _reject_unwritable_cache(snapshot.model, error, offline)
         raise ModelRefused(
             f"cannot download the config and tokenizer of {snapshot.model!r}: "
             f"{_summarize_error(error)}. Check the network and retry"
@@ -280,6 +288,19 @@ def _download(model: str, revision: str, names: Iterable[str]) -> Path:
             model, revision=revision, allow_patterns=patterns, tqdm_class=LoggedProgress
         )
     )
+
+
+def _reject_unwritable_cache(model: str, error: Exception, advice: str = "") -> None:
+    """Raise ModelRefused if a download failed because the file system denied access."""
+    from huggingface_hub import constants
+
+    # A firewall can cause the same codes, but names no file.
+    if isinstance(error, OSError) and error.errno in UNWRITABLE_ERRORS and error.filename:
+        raise ModelRefused(
+            f"cannot download {model!r}, because user {os.getuid()} cannot write to the Hub cache "
+            f"{constants.HF_HUB_CACHE} ({error.strerror}: {error.filename}). Give that user write "
+            f"access, or name another folder in HF_HOME, or in HF_HUB_CACHE if that is set{advice}"
+        ) from error
 
 
 def _summarize_error(error: Exception) -> str:

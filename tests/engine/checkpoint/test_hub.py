@@ -3,7 +3,9 @@
 import asyncio
 import json
 import logging
+import os
 import shutil
+import subprocess
 import time
 from types import SimpleNamespace
 
@@ -14,6 +16,8 @@ from support.checkpoints import edit_config
 from support.heads import CHATS, FAMILIES, published, save_family
 from support.http_server import listening
 from support.hub_server import hub_app
+from support.permissions import UNPRIVILEGED_PYTHON
+from support.serve_command import run
 
 from cluster import EngineConfig, OfflineScorer
 from cluster.doctor import model_checks
@@ -24,6 +28,11 @@ from cluster.serving.scoring.served_encoder import ServedEncoder
 
 FIRST, SECOND = "a" * 40, "b" * 40
 SHARDS = [f"model-0000{i}-of-00002.safetensors" for i in (1, 2)]
+DOWNLOAD = """
+import sys
+from cluster.engine.checkpoint import hub
+hub.download_weights(hub.resolve(sys.argv[1], None))
+"""
 
 
 @pytest.fixture
@@ -159,3 +168,21 @@ def test_a_policys_tokenizer_loads_after_an_outage(hub, served_encoder):
         load_policy(hub.name)
     hub.failing.clear()
     assert load_policy(hub.name)
+
+
+@pytest.mark.parametrize("cached", [[], ["config.json"], ["*.json", "*.jinja"]], ids=str)
+def test_an_unwritable_cache_is_named_as_the_cause(hub, tmp_path, random_checkpoint, cached):
+    hub.commits[FIRST] = random_checkpoint
+    cache = tmp_path / "cache"
+    cache.mkdir()
+    if cached:
+        snapshot_download(hub.name, allow_patterns=cached)
+    subprocess.run(["chmod", "-R", "a-w", cache], check=True)
+    variables = {"HF_ENDPOINT": constants.ENDPOINT, "HF_HUB_CACHE": cache, "HF_HUB_OFFLINE": "0"}
+
+    done = run(["-c", DOWNLOAD, hub.name], os.environ | variables, program=UNPRIVILEGED_PYTHON)
+
+    message = done.stderr.splitlines()[-1]
+    assert f"cannot write to the Hub cache {cache}" in message
+    assert "HF_HOME" in message
+    assert "network" not in message
