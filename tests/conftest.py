@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 from support.forking import steady  # noqa: F401
+from support.gpus import hide_gpus
 from support.serve_command import QUIET, offline_home
 
 pytest_plugins = [
@@ -44,10 +45,11 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 os.environ["RAY_AUTH_MODE"] = "disabled"
 os.environ.update(QUIET)
 os.environ["PYTHONFAULTHANDLER"] = "1"  # A program that crashes prints its stacks.
-# The test models are too small to gain from a second thread. tests/engine uses all threads.
-os.environ.setdefault("OMP_NUM_THREADS", "1")
+# The test models are too small to gain from a second thread. tests/engine uses several.
+os.environ["OMP_NUM_THREADS"] = "1"
 # On a busy machine, a spinning OpenMP thread takes the core from the thread that it waits for.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+hide_gpus()
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 ON_A_SECOND_RAY = (

@@ -1,4 +1,4 @@
-"""The GPU code paths: on a GPU if there is one, and always with an emulated attention kernel."""
+"""The GPU code paths: on a GPU with TEST_GPU=1, and always with an emulated attention kernel."""
 
 from unittest.mock import Mock
 
@@ -18,7 +18,7 @@ from cluster.engine.padding import pad_rows
 from cluster.engine.self_checks import enable_cuda_graphs
 from cluster.lab.bench import models
 
-needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
+needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs CUDA and TEST_GPU=1")
 
 
 @pytest.fixture(params=["emulated", pytest.param("cuda", marks=needs_cuda)])

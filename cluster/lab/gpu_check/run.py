@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import tempfile
@@ -141,8 +142,11 @@ def _run_tests(seconds: float) -> tuple[str, bool]:
     if not all((ROOT / path).is_file() for path in TESTS):
         raise ConfigError("--tests needs a clone of the repository, which has the tests; omit it")
     command = [sys.executable, "-m", "pytest", "-q", "--color=no", *TESTS]
+    env = os.environ | {"TEST_GPU": "1"}
     try:
-        done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, timeout=seconds)
+        done = subprocess.run(
+            command, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, timeout=seconds
+        )
     except subprocess.TimeoutExpired:
         return f"timed out after {seconds:.0f} s", False
     lines = done.stdout.strip().splitlines() or ["pytest did not start"]

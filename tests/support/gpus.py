@@ -1,0 +1,36 @@
+"""Keeps the tests off this machine's NVIDIA GPUs, which may be busy, unless TEST_GPU=1 is set.
+
+An empty CUDA_VISIBLE_DEVICES would not do. Ray then refuses the logical GPUs that some tests give
+their nodes, and both Ray and `shared_gpus` set that variable again in a replica.
+"""
+
+import ctypes
+import os
+from pathlib import Path
+from unittest.mock import patch
+
+NO_DRIVER = Path(__file__).with_name("no_driver")
+
+
+def hide_gpus():
+    if os.environ.get("TEST_GPU") != "1":
+        _hide_from_this_process()
+        _hide_from_new_processes()
+
+
+def _hide_from_this_process():
+    try:
+        ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return
+    with patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
+        import torch
+
+        torch.cuda.is_available()  # CUDA reads the variable only once.
+
+
+def _hide_from_new_processes():
+    """The dynamic loader gives up at the first file with a library's name, even an invalid one."""
+    paths = os.environ.get("LD_LIBRARY_PATH", "")
+    if not paths.startswith(str(NO_DRIVER)):
+        os.environ["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, [str(NO_DRIVER), paths]))
