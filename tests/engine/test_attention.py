@@ -206,7 +206,9 @@ def test_a_layers_attention_options_reach_the_backend():
         "s_aux": SINKS,
         "position_ids": 1,
     }
-    assert capture_layer_options(**arguments) == LayerAttention(0.3, 4, 50.0, SINKS, layer=3)
+    options = capture_layer_options(**arguments)
+    assert options.sinks_H is SINKS
+    assert replace(options, sinks_H=None) == LayerAttention(0.3, 4, 50.0, layer=3)
     assert capture_layer_options(use_cache=False, indices=None) == LayerAttention(0.5, layer=3)
 
 

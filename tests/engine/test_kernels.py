@@ -18,7 +18,7 @@ EPS = 1e-2
 """Large enough that a kernel which ignores it fails."""
 FLOAT32, BFLOAT16, FLOAT16 = torch.float32, torch.bfloat16, torch.float16
 CUDA = torch.device("cuda")
-needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
+needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs CUDA and TEST_GPU=1")
 # The interpreter truncates when it converts to bfloat16, so it is tested in float16.
 CASES = [
     *(("torch", dtype) for dtype in (FLOAT32, BFLOAT16, FLOAT16)),
@@ -32,11 +32,16 @@ CASES = [
 def interpreter(monkeypatch):
     """Run the Triton kernels in Triton's interpreter, even if Triton was imported without it."""
     pytest.importorskip("triton")
-    from triton.runtime.interpreter import InterpretedFunction
+    from triton.runtime.interpreter import InterpretedFunction, _patch_lang
     from triton.runtime.jit import JITFunction
 
     def call(kernel, *args, **kwargs):
-        return InterpretedFunction(kernel.fn).rewrite()(*args, **kwargs)
+        # Triton's own functions, such as `max`, call builtins that the launch has not replaced.
+        patches = _patch_lang(kernel.fn)
+        try:
+            return InterpretedFunction(kernel.fn).rewrite()(*args, **kwargs)
+        finally:
+            patches.restore()
 
     source = importlib.import_module("cluster.engine.kernels.gpu_triton")
     monkeypatch.setattr(JITFunction, "__call__", call)
