@@ -23,17 +23,18 @@ ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64${LD_LIBRARY_PATH:+:${LD_LIBRARY_PATH
     PATH=${PATH}:/usr/local/nvidia/bin
 
 WORKDIR /opt/reward-cluster
-COPY pyproject.toml README.md LICENSE serve_config.yaml ./
+COPY pyproject.toml LICENSE ./
 COPY ops/constraints.txt ops/
-COPY cluster cluster
 ARG EXTRAS=
 # pip only warns about an unknown extra.
 RUN python -c 'import sys, tomllib; \
 known = tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]; \
 unknown = sorted(set(sys.argv[1].replace(",", " ").split()) - set(known)); \
 sys.exit(f"EXTRAS has {unknown}; choose from {list(known)}" if unknown else 0)' "${EXTRAS}"
+# An empty package brings in the dependencies, so that an edit of the code keeps this layer.
 # A trainer's image keeps its ANTLR: Hydra needs 4.9, and math-verify accepts that.
 RUN sed --in-place '/^antlr4-python3-runtime==/d' ops/constraints.txt \
+ && mkdir -p cluster && echo '__version__ = "0"' >cluster/__init__.py && touch README.md \
  && python -m pip install --no-cache-dir --constraint ops/constraints.txt "${TORCH_SPEC}" ".[rewards${EXTRAS:+,$EXTRAS}]" \
  && { id -u 1000 >/dev/null 2>&1 || useradd --create-home --uid 1000 ray; } \
  && install --directory --owner 1000 /models
@@ -44,6 +45,9 @@ RUN case "${FLASH_ATTENTION}" in \
       4) python -m pip install --no-cache-dir --constraint ops/constraints.txt 'flash-attn-4[cu13]==4.0.0b43' 'torch>=2.14.1' ;; \
       *) echo "FLASH_ATTENTION must be 2, 3 or 4" >&2; exit 1 ;; \
     esac
+COPY README.md serve_config.yaml ./
+COPY cluster cluster
+RUN python -m pip install --no-cache-dir --no-deps --force-reinstall .
 ENV HF_HOME=/models RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=none:
 # Ray's periodic statistics would be most of the logs.
 # Do not turn the statistics off with -1: the GCS of Ray 2.61 then prints them without a pause.

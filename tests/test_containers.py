@@ -79,6 +79,14 @@ def test_the_image_pins_every_package_except_the_antlr_that_hydra_needs(install,
     assert [Requirement(pin).name for pin in {*tested} - {*used}] == ["antlr4-python3-runtime"]
 
 
+def test_an_edit_of_the_code_or_the_config_installs_no_dependency_again():
+    first_copy = re.search(r"(?m)^COPY .*(cluster|README|serve_config)", DOCKERFILE)
+
+    [install] = re.findall(r"pip install.*", DOCKERFILE[first_copy.start() :])
+
+    assert "--no-deps" in install
+
+
 def find_pods(node):
     if isinstance(node, dict) and "containers" in node:
         yield node
