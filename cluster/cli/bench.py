@@ -13,6 +13,7 @@ import click
 from cluster.cli.bench_tables import VIEWS
 from cluster.cli.terminal import table_console, text_console
 from cluster.data.files.jsonl import write_json
+from cluster.engine.threads import limit_torch_threads
 from cluster.lab.bench.workloads import DEFAULT, Workload
 
 HOP_REQUESTS = 40
@@ -43,6 +44,7 @@ def bench() -> None:
     Machines differ and are noisy, so the benchmarks report speed ratios between implementations or
     settings that are measured in the same run.
     """
+    limit_torch_threads()
 
 
 def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[dict[str, Any]]:

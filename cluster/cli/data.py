@@ -27,6 +27,7 @@ from cluster.cli.options import (
     api_key_option,
     build_engine_config,
     engine_options,
+    prepare_local_engine,
     reject_engine_settings,
 )
 from cluster.cli.terminal import TokenProgress, count_rows, count_rows_for_progress
@@ -139,7 +140,7 @@ def score(
         url = os.environ.get("REWARD_CLUSTER_URL") or None
     service = app if url is None else url
     reject_engine_settings(service, collect_settings(options))
-    config = build_engine_config(**options) if service is None else None
+    config = prepare_local_engine(**options) if service is None else None
     if service is not None:
         echo(f"Connecting to {service} (waiting up to {patience_s:g} s).", err=True)
     elif options["model"] is None:

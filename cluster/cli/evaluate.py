@@ -15,9 +15,9 @@ from cluster.cli.file_options import columns_option
 from cluster.cli.messages import echo, warn_default_model
 from cluster.cli.options import (
     api_key_option,
-    build_engine_config,
     engine_options,
     engine_options_except,
+    prepare_local_engine,
     reject_engine_settings,
 )
 from cluster.cli.terminal import TokenProgress, table, table_console
@@ -99,7 +99,7 @@ def build_models(
     local_models = models or (() if apps or urls else ("tiny",))
     return [
         *(
-            engine(build_engine_config(**split_revision(model), **engine_settings))
+            engine(prepare_local_engine(**split_revision(model), **engine_settings))
             for model in local_models
         ),
         *(application(app, api_key) for app in apps),
@@ -212,7 +212,7 @@ def verify(**options: Any) -> None:
     """
     if options["model"] is None:
         warn_default_model()
-    config = build_engine_config(**options)
+    config = prepare_local_engine(**options)
     from cluster.engine.parity import verify as run
 
     report = run(config)

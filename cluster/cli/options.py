@@ -10,6 +10,7 @@ import click
 from cluster.cli.config_flags import collect_settings, setting_options
 from cluster.config import EngineConfig
 from cluster.config.loader import parse_config
+from cluster.engine.threads import limit_torch_threads
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -32,6 +33,13 @@ def engine_options_except(*keys: str) -> Callable[[F], F]:
 def build_engine_config(**options: Any) -> EngineConfig:
     """Build a validated EngineConfig from the flags, or raise ConfigError."""
     return parse_config(EngineConfig, collect_settings(options))
+
+
+def prepare_local_engine(**options: Any) -> EngineConfig:
+    """Like `build_engine_config`, for a model that runs in this process, whose threads it sets."""
+    config = build_engine_config(**options)
+    limit_torch_threads()
+    return config
 
 
 adapter_option = click.option(

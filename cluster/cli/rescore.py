@@ -17,8 +17,8 @@ from cluster.cli.messages import echo
 from cluster.cli.options import (
     adapter_option,
     api_key_option,
-    build_engine_config,
     engine_options,
+    prepare_local_engine,
     reject_engine_settings,
 )
 from cluster.cli.terminal import TokenProgress, count_rows_for_progress
@@ -88,7 +88,7 @@ def rescore(
     can_plot = find_spec("matplotlib") is not None  # The client does not depend on it.
     if plot is not None and not can_plot:
         raise click.UsageError("--plot needs matplotlib; install it, or remove --plot")
-    config = build_engine_config(**options) if service is None else None
+    config = prepare_local_engine(**options) if service is None else None
     from cluster.offline.second_opinion import rescore_file
 
     with TokenProgress(count_rows_for_progress(source)) as progress:

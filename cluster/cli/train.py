@@ -15,6 +15,7 @@ from cluster.cli.config_flags import SettingsCommand, collect_settings, setting_
 from cluster.cli.file_options import columns_option
 from cluster.cli.messages import echo, warn_default_model
 from cluster.config.loader import parse_config, read_with_overrides
+from cluster.engine.threads import limit_torch_threads
 from cluster.offline.runs import Say, logged
 from cluster.rlhf.config import DpoRun, PpoRun, RaftRun, TrainConfig
 
@@ -78,6 +79,7 @@ def train(
         raise click.UsageError(
             "--texts requires --preset tiny; otherwise pass the data with --train"
         )
+    limit_torch_threads()
     if preset is not None:
         out = Path(overrides.get("out", "out/tiny"))
         sys.exit(0 if _train_tiny(texts, out, overrides.get("max_steps")) else 1)
@@ -192,6 +194,7 @@ def policy_command(
             fields: tuple[str, ...],
             **flags: Any,
         ) -> None:
+            limit_torch_threads()
             overrides = read_with_overrides(
                 config, collect_settings({**flags, "fields": list(fields) or None})
             )

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import warnings
 from array import array
 from collections.abc import Callable, Iterator, Sequence
@@ -355,7 +354,7 @@ def _ray_session(address: str, engines: int | None, app: str | None) -> Iterator
     if app is not None:
         join_service(app, None if address == "local" else address)
     elif starts_ray:
-        _start_ray(address, engines or 1)
+        _start_ray(address)
     try:
         with raising_on_death():
             resources: Any = ray.cluster_resources  # Ray does not annotate it.
@@ -366,15 +365,16 @@ def _ray_session(address: str, engines: int | None, app: str | None) -> Iterator
             leave()
 
 
-def _start_ray(address: str, engines: int) -> None:
+def _start_ray(address: str) -> None:
     """Start a local Ray instance or join the one at `address`. Raises NotReady."""
     from cluster.serving.runtime.ray_session import join, start
+    from cluster.serving.runtime.waiting import STARTING_RAY, reporting_wait
 
     if address != "local":
         join(address, quiet=True)
         return
-    threads = {"OMP_NUM_THREADS": str(max(1, (os.cpu_count() or 1) // engines))}
-    start(log_to_driver=False, logging_level=logging.ERROR, runtime_env={"env_vars": threads})
+    with reporting_wait(STARTING_RAY):
+        start(log_to_driver=False, logging_level=logging.ERROR)
 
 
 class RewardSummary:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from bisect import bisect_right
 from collections import Counter, deque
@@ -12,11 +13,14 @@ from itertools import accumulate, chain, count, islice
 from typing import Any, TypeVar
 
 from cluster.config import EngineConfig, TransformConfig
+from cluster.cores import count_cores
 from cluster.data.files.formats import Columns
 from cluster.data.files.input_files import STDIN
 from cluster.data.files.jsonl import BrokenRow, Row, to_json_line
 from cluster.data.files.reader import parse_text, read_texts
 from cluster.data.results import Scorer, raise_retryable
+from cluster.engine.kernel_cache import use_local_triton_cache
+from cluster.engine.threads import has_thread_variable
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.offline.adjacent_groups import count_group_rows
 from cluster.offline.identity import ScorerIdentity, pin_scorer
@@ -24,6 +28,8 @@ from cluster.offline.score_file import score_rows
 from cluster.offline.scorers import DEFAULT_TIMEOUT_S, scorer
 from cluster.offline.service_watch import ServiceSettings
 from cluster.types import Conversation, Score
+
+logger = logging.getLogger(__name__)
 
 ROWS_PER_BLOCK = 64
 MAX_BLOCK_RETRIES = 3
@@ -119,16 +125,22 @@ def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotate
     from ray.exceptions import RayTaskError
 
     from cluster.serving.runtime.ray_watch import find_death
+    from cluster.serving.runtime.resources import list_needs
+    from cluster.serving.runtime.waiting import StartingWorkers, reporting_wait
 
-    make: Any = ray.remote(_Worker).options(num_gpus=pool.gpus, num_cpus=0 if pool.app else 1)
+    n_workers, options = _size_workers(pool)
+    make: Any = ray.remote(_Worker).options(**options)
     if pool.sends_groups and pool.groups:
         blocks, n_repeated = _split_between_groups(source, pool.groups, skip)
     else:
         blocks, n_repeated = split_into_chunks(read_texts(source, skip), ROWS_PER_BLOCK), 0
-    workers = [make.remote(pool) for _ in range(pool.n)]
+    workers = [make.remote(pool) for _ in range(n_workers)]
     try:
+        first_calls = [worker.ready.remote() for worker in workers]
+        starting = StartingWorkers(first_calls, list_needs(options))
         results = _score_blocks(workers, partial(make.remote, pool), blocks)
-        yield from islice(chain.from_iterable(results), n_repeated, None)
+        with reporting_wait(starting.describe):
+            yield from islice(chain.from_iterable(results), n_repeated, None)
     except RayTaskError as error:
         raise _unwrap_error(error) from None
     finally:
@@ -136,6 +148,26 @@ def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotate
         if ray.is_initialized() and not find_death():
             for worker in workers:
                 ray.kill(worker)
+
+
+def _size_workers(pool: PoolConfig) -> tuple[int, dict[str, Any]]:
+    """Return the number of workers and their actor options. On a private Ray, all of them fit."""
+    from cluster.serving.runtime.ray_session import is_private
+    from cluster.serving.runtime.resources import count_offered
+
+    n_workers = pool.n
+    options: dict[str, Any] = {"num_gpus": pool.gpus, "num_cpus": 0 if pool.app else 1}
+    if pool.app or not is_private():
+        return n_workers, options
+    if n_workers * pool.gpus > count_offered("GPU"):
+        n_workers = max(1, int(count_offered("GPU") / pool.gpus))
+        logger.warning("The GPUs hold only %d of the %d engines.", n_workers, pool.n)
+    if n_workers > count_offered("CPU"):
+        options["num_cpus"] = 0
+    if not has_thread_variable():
+        n_threads = max(1, count_cores() // n_workers)
+        options["runtime_env"] = {"env_vars": {"OMP_NUM_THREADS": str(n_threads)}}
+    return n_workers, options
 
 
 def _split_between_groups(
@@ -232,8 +264,12 @@ class _Worker:
         self._pool = pool
         self._transforms = pool.transforms
         self._columns, self._fields = pool.columns, pool.fields
+        use_local_triton_cache(pool.config)
         score = pool.scorer()
         self._score = pin_scorer(score, pool.identity) if pool.identity else score
+
+    def ready(self) -> None:
+        """Return once the model is loaded."""
 
     def annotate(self, block: Sequence[RowText]) -> list[Annotated]:
         """Score the rows of one block."""

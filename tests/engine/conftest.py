@@ -1,6 +1,5 @@
 """Fixtures for the engines, encoders and tokenizers that several test files share."""
 
-import os
 from functools import cache, partial, wraps
 
 import pytest
@@ -10,18 +9,21 @@ from support.varlen import emulated
 from transformers import AutoTokenizer
 
 from cluster import EngineConfig
+from cluster.cores import count_cores
 from cluster.engine.checkpoint import locate
 from cluster.engine.encoding.encoder import ChatEncoder
 
 KERNEL_TEST_FILES = ("attention", "fp8", "kernels", "llama_layers", "numerics", "prefix_cache")
+MAX_THREADS = 4
+"""Several pytest workers run at once, and the models are small."""
 
 
 @pytest.fixture(autouse=True)
 def _all_threads(request):
-    """Run kernel tests on all cores, as in production: rounding may depend on the thread count."""
+    """Run kernel tests on several cores, because rounding may depend on the thread count."""
     before = torch.get_num_threads()
     if request.path.stem.removeprefix("test_") in KERNEL_TEST_FILES:
-        torch.set_num_threads(os.cpu_count() or 1)
+        torch.set_num_threads(min(count_cores(), MAX_THREADS))
     yield
     torch.set_num_threads(before)
 

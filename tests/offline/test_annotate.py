@@ -52,7 +52,10 @@ def local_workers(ray_cluster, monkeypatch):
     def actor(pool):
         [worker_class] = ray.remote.call_args.args
         worker = worker_class(pool)
-        return Mock(**{"annotate.remote": lambda block: ray.put(worker.annotate(block))})
+        handle = Mock()
+        handle.ready.remote = lambda: ray.put(None)
+        handle.annotate.remote = lambda block: ray.put(worker.annotate(block))
+        return handle
 
     monkeypatch.setattr(ray, "remote", Mock(**{"return_value.options.return_value.remote": actor}))
     monkeypatch.setattr(ray, "kill", Mock())

@@ -19,8 +19,8 @@ from cluster.data.failures import component_error
 from cluster.rewards import backlog
 from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan
-from cluster.rewards.workers import growing, machine
-from cluster.rewards.workers.machine import Machine, WorkerBudget, count_cores, may_grow
+from cluster.rewards.workers import growing
+from cluster.rewards.workers.machine import Machine, WorkerBudget, may_grow
 from cluster.rewards.workers.main import RAISED
 from cluster.serving.jobs import reward_warnings
 from cluster.serving.reward_state import RewardState
@@ -81,26 +81,6 @@ def test_all_math_rewards_share_eight_workers_and_half_of_the_cores(n_cores, rew
 @pytest.mark.parametrize("reward", [MATH | {"processes": 1}, {"call": "a:b"}])
 def test_a_function_or_a_given_number_of_processes_never_grows(reward):
     assert not may_grow(parse_config(RewardConfig, reward))
-
-
-@pytest.mark.parametrize(
-    ("own", "files", "n_cores"),
-    [
-        ("0::/pod/job", {"pod/job/cpu.max": "max 100000", "pod/cpu.max": "450000 100000"}, 4),
-        ("0::/", {"cpu.max": "50000 100000"}, 1),
-        ("0::/", {"cpu.max": "9900000 100000"}, 16),
-        ("3:cpu,cpuacct:/a", {"cpu/cpu.cfs_quota_us": "600\n", "cpu/cpu.cfs_period_us": "100"}, 6),
-        ("3:cpu,cpuacct:/", {"cpu/cpu.cfs_quota_us": "-1\n", "cpu/cpu.cfs_period_us": "100"}, 16),
-    ],
-)
-def test_cores_are_counted_by_affinity_and_quota(monkeypatch, tmp_path, own, files, n_cores):
-    for name, text in (files | {"own": own}).items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-    monkeypatch.setattr(machine, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(machine, "PROCESS_CGROUPS", tmp_path / "own")
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(16))
-    assert count_cores() == n_cores
 
 
 async def test_math_adds_a_worker_while_samples_wait_and_memory_is_free(monkeypatch):

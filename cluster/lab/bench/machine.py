@@ -13,6 +13,8 @@ import torch
 import transformers
 from torch.nn.functional import linear
 
+from cluster.cores import count_cores
+
 
 def describe_machine(device: torch.device) -> dict[str, Any]:
     """Return the device, library versions and date, for a table's caption."""
@@ -84,4 +86,4 @@ def _repeat_for(seconds: float) -> Any:
 def _cpu_name() -> str:
     info = Path("/proc/cpuinfo")
     names = [x.split(":")[1].strip() for x in info.read_text().splitlines() if "model name" in x]
-    return f"{names[0]}, {len(names)} cores" if names else platform.processor()
+    return f"{names[0]}, {count_cores()} cores" if names else platform.processor()

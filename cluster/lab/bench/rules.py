@@ -29,6 +29,7 @@ import psutil
 
 from cluster.config import ClusterConfig, MathRule
 from cluster.config.loader import parse_config
+from cluster.cores import count_cores
 from cluster.data.response import Response
 from cluster.data.results import rewards_of
 from cluster.rewards.rules import make_math_rule
@@ -71,7 +72,7 @@ def bench_rules(samples: int, rounds: int, log: Callable[[str], None]) -> dict[s
     # The pool's processes import this module, and they should not import Ray.
     from cluster.serving.deployment.local_cluster import local_service
 
-    cores = len(os.sched_getaffinity(0))
+    cores = count_cores()
     rule = {"rule": {"math": {}}, "processes": min(cores, 256), "timeout_s": 60}
     rewards = {"math": rule, **CHEAP_RULES, "waits": {"call": f"{__name__}:wait_for_backend"}}
     config = parse_config(ClusterConfig, {"rewards": rewards})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -13,6 +12,8 @@ import ray
 import torch
 
 from cluster.config import ClusterConfig, EngineConfig
+from cluster.cores import count_cores
+from cluster.engine.threads import has_thread_variable
 from cluster.lab.bench.models import Preset, save
 from cluster.serving.deployment.local_cluster import local_service
 
@@ -49,10 +50,12 @@ def preset_checkpoint(preset: Preset) -> Iterator[tuple[EngineConfig, int]]:
     """Save a temporary random-weight Llama, and yield its engine config and a thread count.
 
     Each process that runs the model should use that many torch threads, which leaves one core for
-    the service's other processes. This function sets the count for the calling process.
+    the service's other processes. This function sets the count for the calling process, unless
+    the user has set it.
     """
-    threads = max(1, (os.cpu_count() or 1) - 1)
-    torch.set_num_threads(threads)
+    if not has_thread_variable():
+        torch.set_num_threads(max(1, count_cores() - 1))
+    threads = min(torch.get_num_threads(), count_cores())
     with tempfile.TemporaryDirectory() as folder:
         save(preset, Path(folder))
         yield EngineConfig(model=folder, device="cpu", token_budget=8192), threads

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import click
 
 from cluster.config import EngineConfig
+from cluster.engine.threads import limit_torch_threads
 from cluster.lab.gpu_check.measurements import CHAT_TOKENS, measure
 
 ENGINE_COLUMNS = (
@@ -44,7 +45,7 @@ T = TypeVar("T")
 def _run_in_subprocess(deadline: float, work: Callable[..., T], *arguments: Any) -> T:
     """Return the result of `work` from a new process, or raise TimeoutError at `deadline`."""
     if (left := deadline - time.monotonic()) > 0:
-        with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
+        with ProcessPoolExecutor(1, get_context("spawn"), limit_torch_threads) as pool:
             try:
                 return pool.submit(work, *arguments).result(left)
             except TimeoutError:

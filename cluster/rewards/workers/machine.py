@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
-import math
-import os
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from pathlib import Path
 from threading import Lock
 
 import psutil
 
 from cluster.config import RewardConfig
 from cluster.config.given import is_given
+from cluster.cores import count_cores
 
 MAX_MATH_WORKERS = 8
-CGROUP_ROOT = Path("/sys/fs/cgroup")
-PROCESS_CGROUPS = Path("/proc/self/cgroup")
-
-
-def count_cores() -> int:
-    """Return the cores that this process may use, by its affinity and its cgroups' quotas."""
-    n_cores = min(len(os.sched_getaffinity(0)), _read_cgroup_quota())
-    return max(1, int(n_cores))
 
 
 def _read_available_bytes() -> int:
@@ -72,30 +62,3 @@ class WorkerBudget:
 
 def _is_math(reward: RewardConfig) -> bool:
     return reward.rule is not None and reward.rule.math is not None
-
-
-def _read_cgroup_quota() -> float:
-    """Return the tightest CPU quota in cores, as in a container."""
-    try:
-        entries = [line.split(":", 2) for line in PROCESS_CGROUPS.read_text().splitlines()]
-    except OSError:
-        return math.inf
-    quotas = [math.inf]
-    for _, controllers, path in entries:
-        own = Path(path.lstrip("/"))
-        for group in (own, *own.parents):
-            if not controllers:
-                quotas.append(_read_quota(CGROUP_ROOT / group, "cpu.max"))
-            elif "cpu" in controllers.split(","):
-                folder = CGROUP_ROOT / "cpu" / group
-                quotas.append(_read_quota(folder, "cpu.cfs_quota_us", "cpu.cfs_period_us"))
-    return min(quotas)
-
-
-def _read_quota(group: Path, *names: str) -> float:
-    try:
-        text = " ".join((group / name).read_text() for name in names)
-        quota, period = map(int, text.split())
-    except (OSError, ValueError):  # The group is not mounted here, or its quota is "max".
-        return math.inf
-    return quota / period if quota > 0 else math.inf

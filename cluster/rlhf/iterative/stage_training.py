@@ -26,6 +26,7 @@ import torch
 
 from cluster.config.loader import STRICT, parse_config
 from cluster.data.files.jsonl import atomic_folder, to_json_line, write_json, write_rows
+from cluster.engine.threads import limit_torch_threads
 from cluster.engine.transformers_attention import EAGER_BLOCKS, has_softcap, keep_softcap
 from cluster.errors import ConfigError, NotFinite, install_hint
 from cluster.offline.runs import Progress, Say
@@ -400,6 +401,7 @@ def _has_loss_scaler(trainer: Any) -> bool:
 
 
 def main(say: Callable[[str], object] = lambda text: print(LOG_PREFIX + text, flush=True)) -> None:
+    limit_torch_threads()
     task = parse_config(TrainingTask, json.loads(Path(sys.argv[1]).read_text()))
     try:
         train(task, say)

@@ -26,6 +26,14 @@ from cluster.rlhf.config import PpoConfig, Sampling
 from cluster.rlhf.policy import Policy
 from cluster.serving.client.actor_call import submit_scoring
 from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
+from cluster.serving.runtime.resources import (
+    check_fit,
+    list_needs,
+)
+from cluster.serving.runtime.waiting import (
+    StartingWorkers,
+    reporting_wait,
+)
 from cluster.types import Chat, Score
 
 Weights = Mapping[str, npt.NDArray[Any]]
@@ -170,6 +178,8 @@ class Collector:
         self._sends_groups = sends_groups
         self._client = client
         self._say = say
+        needs = list_needs({"num_cpus": config.worker_cpus, "num_gpus": config.worker_gpus})
+        check_fit("each rollout worker", needs, "lower ppo.worker_cpus or ppo.worker_gpus")
         actor: Any = ray.remote(RolloutWorker).options(
             num_cpus=config.worker_cpus,
             num_gpus=config.worker_gpus,
@@ -181,6 +191,8 @@ class Collector:
             actor.remote(start, device, bf16=config.bf16, legacy_ids=legacy_ids)
             for _ in range(config.workers)
         ]
+        first_calls = [worker.pid.remote() for worker in self.workers]
+        self._starting = StartingWorkers(first_calls, needs)
 
     def collect(self, weights: Weights, prompts: Sequence[Prompt], step: int) -> Experience:
         """Generate and score the responses of one step.
@@ -197,7 +209,8 @@ class Collector:
         calls = [self._submit_rollouts(shared, chunk, step, i) for i, chunk in enumerate(chunks)]
         requests = [(chats, chunk, step) for (_, chats), chunk in zip(calls, chunks, strict=True)]
         scores = [self._submit_scoring(*one) for one in requests] if self._config.futures else []
-        rollout_chunks: list[list[Rollout]] = ray.get([rollouts for rollouts, _ in calls])
+        with reporting_wait(self._starting.describe, self._say):
+            rollout_chunks: list[list[Rollout]] = ray.get([rollouts for rollouts, _ in calls])
         generated = time.perf_counter()
         scores = scores or [self._submit_scoring(*one) for one in requests]
         results = self._wait_for_scores(scores)

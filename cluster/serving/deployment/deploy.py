@@ -46,7 +46,14 @@ from cluster.serving.runtime.placement import HEAD_RESOURCE, list_nodes
 from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_private import get_http_host_and_port
 from cluster.serving.runtime.ray_session import fetch_serve_status, get_first_line
+from cluster.serving.runtime.resources import (
+    check_deployment_fit,
+)
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
+from cluster.serving.runtime.waiting import (
+    REPORT_INTERVAL_S,
+    format_wait,
+)
 from cluster.types import ModelInfo
 
 logger = logging.getLogger(__name__)
@@ -55,7 +62,6 @@ MISSING_MODULE = re.compile("No module named '([^']+)'")
 FAILED_STATUSES = (ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.UNHEALTHY)
 INGRESS_READY_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.2
-REPORT_INTERVAL_S = 30.0
 CONFIRMATIONS = 10
 """The successive polls that must find a rollout complete while Serve is still at work. Just after a
 config is submitted, the deployments still have the previous one as their target."""
@@ -267,9 +273,10 @@ def wait_until_running(
                 f"the service is not running after {timeout_s:g} s ({line}{remainder}); run "
                 "`serve status` for details, or increase --timeout"
             )
-        if now - reported > REPORT_INTERVAL_S and remainder:
+        if now - reported > REPORT_INTERVAL_S:
             reported = now
-            yield f"Still waiting after {now - started:.0f} s ({rollout.remainder})"
+            fallback = "starting Serve's HTTP proxy" if rollout.is_complete else line
+            yield format_wait(now - started, rollout.remainder or fallback)
         time.sleep(POLL_INTERVAL_S)
 
 
@@ -288,6 +295,8 @@ def _poll_applications(
         is_running = statuses[name] == ApplicationStatus.RUNNING
         is_ours = each.import_path == APP_IMPORT_PATH
         rollouts[name] = check_rollout(app) if app and is_ours else Rollout(is_running)
+        if app:
+            _check_deployments_fit(app)
         message = None
         if app and name in failures:
             message = failures[name].observe(app)
@@ -308,6 +317,13 @@ def _poll_applications(
             remainders.append(prefix + rollout.remainder)
     is_complete = all(rollout.is_complete for rollout in rollouts.values())
     return statuses, Rollout(is_complete, "; ".join(remainders))
+
+
+def _check_deployments_fit(app: Mapping[str, Any]) -> None:
+    for name, deployment in app["deployments"].items():
+        if deployment["target_num_replicas"]:
+            options = deployment["deployment_config"].get("ray_actor_options") or {}
+            check_deployment_fit(name, options)
 
 
 def _raise_unless_recovering(app: Mapping[str, Any]) -> None:

@@ -61,6 +61,10 @@ from cluster.serving.runtime.ray_private import make_metrics_options
 from cluster.serving.runtime.registry import list_services, register_service
 from cluster.serving.runtime.serve_of_jobs import wait_for_serve_of_jobs
 from cluster.serving.runtime.versions import check_packages
+from cluster.serving.runtime.waiting import (
+    STARTING_RAY,
+    reporting_wait,
+)
 
 LOG_FILE = "reward-cluster.log"
 
@@ -104,16 +108,18 @@ def serve_until_signalled(
             enable_proxy_errors()
             if metrics_port is not None:
                 check_metrics_port(metrics_port)
-            logs = start_private_ray(
-                schema,
-                allow_remote=allow_remote or _expects_other_machines(schema, metrics_port),
-                **make_metrics_options(metrics_port),
-            )
+            with reporting_wait(STARTING_RAY, echo):
+                logs = start_private_ray(
+                    schema,
+                    allow_remote=allow_remote or _expects_other_machines(schema, metrics_port),
+                    **make_metrics_options(metrics_port),
+                )
             echo(f"Started Ray. The service's log is {logs / LOG_FILE}")
             stack.enter_context(log_to_file(logs / LOG_FILE, echo))
             stack.enter_context(limiting_logs(logs))
         else:
-            _join(schema, address, timeout_s, echo)
+            with reporting_wait("joining Ray and checking its nodes", echo):
+                _join(schema, address, timeout_s, echo)
             stack.enter_context(log_own_applications(schema, echo))
             if schema.proxy_location != "Disabled":
                 wait_for_serve_of_jobs()
@@ -132,7 +138,8 @@ def serve_until_signalled(
         start_service(schema, submit, timeout_s, echo)
         access = check_keys(schema)
         if not owns_ray:
-            check_weights(schema, started + timeout_s)
+            with reporting_wait("downloading or loading the new model", echo):
+                check_weights(schema, started + timeout_s)
             check_functions(schema, echo)
             for line in (*list_path_warnings(schema), *list_release_warnings(schema)):
                 echo(line)

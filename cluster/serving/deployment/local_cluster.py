@@ -6,7 +6,6 @@ Other Ray clusters on the machine are never joined or stopped.
 from __future__ import annotations
 
 import logging
-import os
 import random
 import socket
 from collections.abc import Iterator, Mapping
@@ -16,16 +15,29 @@ from typing import TYPE_CHECKING, Any
 from ray import serve
 
 from cluster.config import ClusterConfig
+from cluster.cores import count_cores
+from cluster.rewards.plan import needs_model
 from cluster.serving.app import assemble
 from cluster.serving.client.actor import RewardClient
 from cluster.serving.client.connect import connect
 from cluster.serving.client.named_actors import find_actor
+from cluster.serving.deployment.rollout import check_rollout
 from cluster.serving.http.proxy_errors import enable_proxy_errors
-from cluster.serving.names import APP
+from cluster.serving.names import APP, BATCHER, REPLICA
 from cluster.serving.replica.backends import BackendFactory
+from cluster.serving.runtime.ray_private import list_app_details
 from cluster.serving.runtime.ray_session import leave, start
 from cluster.serving.runtime.ray_watch import raising_on_death
+from cluster.serving.runtime.resources import (
+    check_deployment_fit,
+    count_offered,
+)
 from cluster.serving.runtime.versions import check_packages
+from cluster.serving.runtime.waiting import (
+    STARTING_RAY,
+    STARTING_SERVE,
+    reporting_wait,
+)
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -47,8 +59,8 @@ def local_service(
     Args:
         config: The settings of the service.
         make_backend: Creates each replica's backend. The default follows `config.replica`.
-        replica_options: Serve options for the Replica deployment. The default is one replica with
-            all CPU cores.
+        replica_options: Serve options for the Replica deployment. The default is one replica.
+            Without `ray_actor_options`, the replicas share the usable cores.
         batcher_options: Serve options for the Batcher deployment.
         http_port: HTTP port on loopback. None disables HTTP.
         verbose: Print Ray's logs and worker output.
@@ -56,18 +68,41 @@ def local_service(
 
     Yields:
         The service's client actor. Its first call loads the tokenizer.
+
+    Raises:
+        ConfigError: The config is invalid, or a deployment reserves more than Ray offers.
     """
-    options = {"ray_actor_options": {"num_cpus": os.cpu_count() or 1}, **(replica_options or {})}
     with local_ray(verbose=verbose, http_port=http_port, runtime_env=runtime_env):
+        batcher = (batcher_options or {}).get("ray_actor_options")
+        if batcher is not None:
+            check_deployment_fit(BATCHER, batcher)
+        options = dict(replica_options or {})
+        options.setdefault("ray_actor_options", {"num_cpus": _share_cores(options)})
+        if needs_model(config):
+            check_deployment_fit(REPLICA, options["ray_actor_options"] or {})
         app = assemble(
             config,
             make_backend=make_backend,
             replica_options=options,
             batcher_options=batcher_options,
         )
-        serve.run(app, name=APP, route_prefix=None if http_port is None else "/")
+        with reporting_wait(_describe_rollout):
+            serve.run(app, name=APP, route_prefix=None if http_port is None else "/")
         # Prefer the service's own client actor to a new one. Either stops with the cluster.
         yield find_actor(APP) or connect(APP, detached=False)
+
+
+def _share_cores(replica_options: Mapping[str, Any]) -> int:
+    """Return the CPUs for each replica. One that reserves none still gets a thread."""
+    n_cores = min(count_cores(), int(count_offered("CPU")))
+    n_replicas = replica_options.get("num_replicas") or 1
+    return n_cores // n_replicas if isinstance(n_replicas, int) else n_cores
+
+
+def _describe_rollout() -> str:
+    app = list_app_details().get(APP)
+    remainder = check_rollout(app).remainder if app else ""
+    return remainder or STARTING_SERVE
 
 
 @contextmanager
@@ -78,13 +113,15 @@ def local_ray(
     check_packages()
     level = logging.INFO if verbose else logging.ERROR
     enable_proxy_errors()
-    start(log_to_driver=verbose, logging_level=level, **options)
+    with reporting_wait(STARTING_RAY):
+        start(log_to_driver=verbose, logging_level=level, **options)
     try:
         with _set_serve_log_level(level), raising_on_death():
-            if http_port is None:
-                serve.start(proxy_location="Disabled")
-            else:
-                serve.start(http_options={"host": "127.0.0.1", "port": http_port})
+            with reporting_wait(STARTING_SERVE):
+                if http_port is None:
+                    serve.start(proxy_location="Disabled")
+                else:
+                    serve.start(http_options={"host": "127.0.0.1", "port": http_port})
             yield
     finally:
         leave()

@@ -15,6 +15,10 @@ import ray
 from cluster.serving.names import REPLICA
 from cluster.serving.runtime.ray_private import compare_with_target
 from cluster.serving.runtime.ray_session import guard_serve_call
+from cluster.serving.runtime.resources import (
+    format_needs,
+    list_needs,
+)
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
 
 REPLICA_TIMEOUT_S = 5.0
@@ -107,7 +111,8 @@ def _describe_needs(deployment: Mapping[str, Any]) -> str:
     labels = {k: v for k, v in (options.get("label_selector") or {}).items() if v[:1] != "!"}
     if labels and not options.get("fallback_strategy"):
         return "a node with " + " and ".join(f"{key}={value}" for key, value in labels.items())
-    return "a worker"
+    needs = list_needs(options)
+    return f"a worker with {format_needs(needs)}" if needs else "a worker"
 
 
 def _lacks_only_cpus(gpus: float, cpus: float) -> bool:

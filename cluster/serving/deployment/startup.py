@@ -24,6 +24,10 @@ from cluster.serving.deployment.serve_config import fix_replica_count, get_block
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.replica.gpu_nodes import GPUS_PER_BATCHER, GpuNodes, list_visible_gpus
 from cluster.serving.runtime import ray_private, ray_session
+from cluster.serving.runtime.waiting import (
+    STARTING_SERVE,
+    reporting_wait,
+)
 from cluster.serving.status.start_report import describe_replicas
 
 
@@ -56,8 +60,10 @@ def start_service(
     for line in _spread_replicas(schema):
         echo(line)
     started = time.monotonic()
-    check_runtime_envs(schema, timeout_s)
-    submit(schema)
+    with reporting_wait("setting up the application's runtime_env", echo):
+        check_runtime_envs(schema, timeout_s)
+    with reporting_wait(STARTING_SERVE, echo):
+        submit(schema)
     for line in wait_until_running(schema, timeout_s, started):
         echo(line)
     wait_until_ready(schema)

@@ -49,6 +49,11 @@ from cluster.serving.runtime.job_workplace import store_workplace
 from cluster.serving.runtime.ray_variables import only_for_own_ray
 from cluster.serving.runtime.registry import make_private_dir
 from cluster.serving.runtime.versions import check_packages
+from cluster.serving.runtime.waiting import (
+    STARTING_RAY,
+    STARTING_SERVE,
+    reporting_wait,
+)
 
 SUBMITTED_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """How `ray job submit` passes the job's `runtime_env` to `ray.init`."""
@@ -95,7 +100,8 @@ def serve_job(
     with diverting_output(log) as echo, ExitStack() as stack:
         if token_file:
             _warn_about_other_ray(echo)
-            ray_logs = _start_ray(schema, Path(token_file))
+            with reporting_wait(STARTING_RAY, echo):
+                ray_logs = _start_ray(schema, Path(token_file))
             stack.enter_context(ray_watch.watching(partial(command.abandon, echo=echo)))
             stack.enter_context(limiting_logs(log, ray_logs))
         else:
@@ -110,9 +116,11 @@ def serve_job(
             stack.enter_context(register_job(job))
             start_service(schema, partial(deploy, upgrade=False), timeout_s, echo)
         else:
-            python = _set_runtime_envs(schema, submitted)
-            check_nodes(schema, timeout_s, os.getcwd())
-            stack.enter_context(admitted(job, python, deadline))
+            with reporting_wait("checking Ray's nodes", echo):
+                python = _set_runtime_envs(schema, submitted)
+                check_nodes(schema, timeout_s, os.getcwd())
+            with reporting_wait(STARTING_SERVE, echo):
+                stack.enter_context(admitted(job, python, deadline))
             stack.enter_context(register_job(job))
             _store_workplaces(schema, submitted)
             start_service(schema, add_applications, timeout_s, echo)

@@ -20,6 +20,8 @@ from ray import serve
 from ray.serve.exceptions import RayServeException
 
 from cluster.config import EngineConfig
+from cluster.engine.kernel_cache import use_local_triton_cache
+from cluster.engine.threads import limit_tokenizer_threads
 from cluster.errors import DeviceLost, EncoderChanged, InvalidInput, RewardError, TooLong
 from cluster.serving.control.published_weights import Base, Shapes
 from cluster.serving.control.sleeping import ReplicaSyncState
@@ -69,6 +71,8 @@ class Replica:
             mute_serve_counters()
         record_release()
         enter_workplace()
+        limit_tokenizer_threads()
+        use_local_triton_cache(engine)
         self._stuck_after_s = stuck_after_s
         self._shared_gpus = shared_gpus
         self._tensor_parallel = engine.tensor_parallel

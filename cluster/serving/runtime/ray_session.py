@@ -64,6 +64,7 @@ VERSION_MATCH_VARIABLE = "RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL"
 JOIN_VARIABLES = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH", VERSION_MATCH_VARIABLE)
 """The variables that `join` may change."""
 _joining = threading.Lock()
+_private_sessions: set[str | None] = set()
 
 
 def join(
@@ -224,7 +225,14 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
             f"are in {temp_dir}/ray/session_latest/logs; set "
             "RAY_TMPDIR to use another directory"
         ) from None
+    if not allow_remote:
+        _private_sessions.add(ray_private.get_session_dir())
     return Path(context.address_info["session_dir"], "logs")
+
+
+def is_private() -> bool:
+    """Return whether this process has started its Ray cluster, and no other machine can join."""
+    return bool(_private_sessions) and ray_private.get_session_dir() in _private_sessions
 
 
 def _init_with_retry(**options: Any) -> Any:
