@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parents[1]
 SCRIPTS = (
     "test-slurm",
     "test-machines",
+    "test-user",
     "setup",
     "test",
     "test-oldest",
@@ -38,6 +39,7 @@ RELEASE = {
         "futures",
         "slurm",
         "machines",
+        "user",
         "newest",
         "gpu",
         "flash",
@@ -89,6 +91,7 @@ def test_only_a_failed_setup_stops_other_stages(run_ci, tmp_path, stages, failin
 @pytest.mark.slow
 def test_every_test_runs_in_one_stage(run_ci, tmp_path):
     shutil.copy(ROOT / "ops/test", tmp_path / "ops/test")
+    (tmp_path / ".venv/bin/python").write_text("echo 2")  # the usable cores
     plain = f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {sys.executable} -m pytest -p xdist.plugin"
     (runner := tmp_path / ".venv/bin/pytest").write_text(f'{plain} "$@" -n 0 -v')
     runner.chmod(0o755)
