@@ -85,7 +85,7 @@ def test_only_a_failed_setup_stops_other_stages(run_ci, tmp_path, stages, failin
     summary = (tmp_path / "out/ci/summary.txt").read_text().splitlines()
     assert dict(line.split()[:2] for line in summary) == expected
     assert process.returncode == ("FAILED" in expected.values())
-    assert ("[tests] ops/test \n" in process.stdout) == ("tests" in expected)
+    assert ("[tests] ops/test --merge\n" in process.stdout) == ("tests" in expected)
 
 
 @pytest.mark.slow
@@ -96,6 +96,7 @@ def test_every_test_runs_in_one_stage(run_ci, tmp_path):
     (runner := tmp_path / ".venv/bin/pytest").write_text(f'{plain} "$@" -n 0 -v')
     runner.chmod(0o755)
     kinds = ["quick", "core", "slow", "slow core", "slow smoke", "slow core smoke"]
+    kinds += ["thorough", "slow thorough"]
     source = "import pytest\n" + "".join(
         "".join(f"@pytest.mark.{mark}\n" for mark in kind.split()) + f"def test_{i}(): pass\n"
         for i, kind in enumerate(kinds)
@@ -122,6 +123,7 @@ def test_an_unknown_stage_is_rejected(run_ci):
     assert "unknown stage 'test'" in process.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("workers", [0, 1])
 def test_failures_and_durations_are_reported_before_the_summary(tmp_path, workers):
     (tmp_path / "test_a.py").write_text("def test_a(): assert 1 + 1 == 3")

@@ -23,6 +23,7 @@ def generator():
         yield run_path(str(ROOT / "ops" / "pages" / "blocks.py"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("placeholder", "expected"),
     [

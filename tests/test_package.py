@@ -112,6 +112,7 @@ def test_openmp_wait_policy_defaults_to_passive(module, monkeypatch):
     assert python("-c", AT_TORCH, module) == ["ACTIVE"]
 
 
+@pytest.mark.thorough
 def test_clients_and_hooks_need_only_plain_ray_and_numpy():
     hooks = sorted(path.stem for path in (ROOT / "cluster/integrations").glob("[a-z]*.py"))
     hooks.remove("ray_data")  # Ray Data itself needs more than plain Ray brings
@@ -129,6 +130,7 @@ def canonical(requirement):
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
+@pytest.mark.thorough
 def test_declared_dependencies_match_the_imports():
     imports = nodes(ast.Import, ast.ImportFrom)
     imported = {getattr(node, "module", alias.name) for node in imports for alias in node.names}
@@ -154,6 +156,7 @@ def helps(command):
         yield from helps(command.get_command(context, name))
 
 
+@pytest.mark.thorough
 def test_no_help_and_no_error_names_a_file_that_a_wheel_lacks():
     texts = [*helps(main), *map(ast.unparse, nodes(ast.Raise))]
     assert len(texts) > 100

@@ -5,6 +5,8 @@ import re
 from pathlib import Path
 from pkgutil import resolve_name
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[1]
 HAVE_SUBSTITUTES = ("ray_private.py", "ray_patches.py")
 KNOWN = Path(__file__).with_name("ray_names.txt")
@@ -31,6 +33,7 @@ def used(tree):
                 yield f"{bound[first]}.{rest}"
 
 
+@pytest.mark.thorough
 def test_every_name_that_is_used_is_known_to_be_in_the_oldest_ray():
     """Add a new name to ray_names.txt, then run `python ops/environments.py "OpenRLHF 0.11"`."""
     sources = [

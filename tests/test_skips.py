@@ -37,6 +37,7 @@ def run_pytest(folder, ci):
     return run(arguments, environment, program=[sys.executable])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ci", "status", "summary"),
     [("", 0, "5 skipped"), ("true", 1, "2 failed, 1 skipped, 2 errors")],

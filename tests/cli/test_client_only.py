@@ -98,6 +98,7 @@ def test_the_client_needs_none_of_the_packages_that_trainers_pin():
     assert not re.search(r"torch|transformers|ray|<|==", str(client_only.PROJECT["dependencies"]))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "line", ["serve tiny", "demo", "doctor tiny", "verify", "score in --model=tiny"]
 )

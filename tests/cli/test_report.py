@@ -89,6 +89,7 @@ def test_without_a_history_the_curves_come_from_the_samples(job, is_missing):
     assert ("is damaged" in output) != is_missing
 
 
+@pytest.mark.thorough
 async def test_a_long_run_of_long_texts_is_thinned_evenly(monkeypatch, tmp_path):
     job = Watched(monkeypatch, tmp_path)
     monkeypatch.setattr(content, "MAX_CURVE_BYTES", 30_000)
@@ -110,6 +111,7 @@ def test_a_wrong_folder_is_named(job, tmp_path):
         assert (done.exit_code, words in done.output) == (2, True)
 
 
+@pytest.mark.thorough
 def test_it_needs_only_the_client(job, tmp_path):
     python = client_only.create(tmp_path / "venv")
     words = [python, "-I", "-m", "cluster", "report", job.folder, "--out", "page.html"]

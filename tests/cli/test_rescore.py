@@ -29,6 +29,7 @@ def rescore(source, out, *flags):
     return done, [json.loads(line) for line in out.read_text().splitlines()] if out.exists() else []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("exploits", [True, False])
 async def test_disagreement_begins_with_the_exploit(tiny, monkeypatch, tmp_path, exploits):
     """The trained reward is the tiny model's plus a bonus for `!`, which the policy may find."""
@@ -66,6 +67,7 @@ async def test_selections_of_rewards_are_compared_separately(monkeypatch, tmp_pa
     assert (" 100% of 1 " in done.stdout, " 0% of 1 " in done.stdout) == (True, True)
 
 
+@pytest.mark.thorough
 def test_every_scored_format_keeps_its_rewards(tiny, tmp_path):
     a, b = (each.reward for each in tiny.score([("Q", "A"), ("Q", "B")]))
     parts = [{"quality": {"value": value}} for value in (a, b)]
@@ -93,6 +95,7 @@ def test_every_scored_format_keeps_its_rewards(tiny, tmp_path):
     assert "100% of 1 pairs" in rescore(source, tmp_path / "by.jsonl", "--by", "quality")[0].stdout
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("suffix", ["csv", "tsv.gz", "parquet"])
 def test_every_table_that_score_writes_is_read(tiny, tmp_path, suffix):
     given = [
@@ -123,6 +126,7 @@ def test_a_file_without_rewards_or_a_missing_model_is_an_error(tmp_path):
     assert (done.exit_code, "--model, --url or --app" in done.stderr) == (2, True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("more", "flags", "agreement"),
     [

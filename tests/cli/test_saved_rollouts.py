@@ -19,6 +19,7 @@ def run(command, source, out):
     return done, [json.loads(line) for line in out.read_text().splitlines()]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("command", "key"), [("score", "reward"), ("rescore", "other_reward")])
 def test_only_tools_that_nobody_asked_for_are_omitted(tmp_path, command, key):
     given = [ROLLOUT, ROLLOUT | {"tool_defs": tools()}, ROLLOUT | {"tools": tools()}]

@@ -1,5 +1,6 @@
 """The output and exit status of `reward-cluster verify`."""
 
+import pytest
 from click.testing import CliRunner
 
 from cluster.cli import main
@@ -15,6 +16,7 @@ def test_agreement_is_printed_chat_by_chat_with_status_0(random_checkpoint):
     assert done.stdout.endswith("PASSED\n")
 
 
+@pytest.mark.thorough
 def test_disagreement_is_status_1(random_checkpoint, monkeypatch):
     original_reward = TransformersReference.reward
 

@@ -27,6 +27,7 @@ SLOW_VARIANTS = [
 SLOW_VARIANTS += ["granite", "falcon", "gpt_neo_local", "gptj", "nemotron"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "name", QUICK_VARIANTS + [pytest.param(name, marks=pytest.mark.slow) for name in SLOW_VARIANTS]
 )

@@ -96,6 +96,7 @@ class Attention:
         torch.testing.assert_close(self.compute(layer), expected, atol=bound, rtol=bound)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", LAYERS)
 @for_mixes(6)
 @example(mix=group(2, prompt=150, response=120))
@@ -104,6 +105,7 @@ def test_outputs_match_the_reference(backend, options, mix):
         Attention(backend, mix[:5], use_cache=use_cache).assert_matches_reference(LAYERS[options])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", LAYERS)
 @pytest.mark.parametrize(("name", "bound"), [("padded", 1e-4), ("eager", 1e-4), ("varlen", 0.05)])
 @for_mixes(6)
@@ -172,6 +174,7 @@ def test_the_native_kernel_uses_avx512_without_amx(monkeypatch):
     assert tiled.is_available()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("features", tiled.FLOAT32_FEATURES, ids=str)
 def test_the_float32_kernel_works_with_each_vector_width(monkeypatch, features):
     if not has_features(features):

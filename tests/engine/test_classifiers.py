@@ -108,6 +108,7 @@ def test_a_batch_shape_that_is_not_invariant_runs_unbatched(tmp_path):
     assert rewards(engine, encodings) == alone(engine, encodings)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("activation", ["none", "sigmoid", "softmax"])
 @pytest.mark.parametrize("kind", ["encoder", "decoder"])
 def test_a_label_is_chosen_by_name_or_index(tmp_path, kind, activation):

@@ -197,6 +197,7 @@ def train_and_update(engine):
     return module
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "revision"),
     [

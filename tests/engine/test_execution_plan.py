@@ -96,6 +96,7 @@ def test_a_failing_attention_kernel_falls_back_to_eager(check, use_kernel):
     assert "no kernel image" in info.fallbacks[0]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("factor", "backend"), [(1, "varlen"), (1.4427, "eager")])
 def test_a_log_sum_exp_in_another_base_falls_back_to_eager(
     check, use_kernel, monkeypatch, factor, backend
@@ -114,6 +115,7 @@ def test_split_dependent_attention_disables_only_prefix_sharing(check, use_kerne
     assert [batch.n_unique_tokens for batch in batches] == [sum(c.n_tokens for c in CHATS)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("major", "installed", "works", "version"),
     [
@@ -145,6 +147,7 @@ def round_by_crowd(output, args, _):
     return output * 1.003 if n_sequences > 74 and longest <= 128 else output
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("version", "forward"), [(None, "alone"), ("FA4", "packed")])
 def test_a_kernel_that_is_selected_by_the_number_of_sequences_changes_no_reward(
     check, use_kernel, monkeypatch, version, forward
@@ -162,6 +165,7 @@ def test_a_torch_without_grouped_query_attention_is_reported(check, varlen_calls
     assert "environment of its own with torch 2.13" in check(**VARLEN).info.fallbacks[0]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("package", "backend", "fallback"),
     [
@@ -237,6 +241,7 @@ def test_kernels_that_cannot_be_built_fall_back_to_plain_torch(check, monkeypatc
     assert "Failed to find C compiler" in info.fallbacks[0]
 
 
+@pytest.mark.thorough
 def test_a_compiler_error_leaves_the_layers_uncompiled(check, monkeypatch):
     broken = Mock(side_effect=OSError("no linker"), __name__="broken")
     compile_layers = execution_plan.compile_layers
@@ -261,6 +266,7 @@ def test_out_of_memory_in_the_size_probe_limits_the_forward_pass(check, monkeypa
     assert (info.forward, "about 2048 tokens" in info.fallbacks[0]) == ("packed", True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("failing_call", range(8))
 def test_a_transient_out_of_memory_error_does_not_disable_packing(check, monkeypatch, failing_call):
     calls = []

@@ -31,6 +31,7 @@ def engine(request, load, random_checkpoint, numerics):
     assert calls
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
 @for_mixes(10)
 def test_random_prefix_trees_match_transformers(engine, load, mix):
@@ -86,6 +87,7 @@ def test_out_of_memory_is_raised_normally_after_a_failed_graph_capture(random_ch
         torch.empty(2**42, device="cuda")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("numerics", ["invariant"])
 def test_no_chat_that_fits_the_device_is_lost_to_padding(engine, monkeypatch):
     def small(batch, wrap=None, original=engine.model.compute_pooled):
@@ -97,6 +99,7 @@ def test_no_chat_that_fits_the_device_is_lost_to_padding(engine, monkeypatch):
     assert len(rewards(engine, unrelated(300, 1270, 500, 400, 700))) == 5
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fields", [{"head_dim": 12}, {"head_dim": 264}, {"sliding_window": 300}])
 def test_unusual_heads_and_windows_stay_packed(tmp_path, varlen_calls, fields):
     engine = engine_as_on_gpu(save_random(tmp_path, "MistralConfig", fields), "fast")
@@ -143,6 +146,7 @@ def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load,
         engine.score(unrelated(5))
 
 
+@pytest.mark.thorough
 def test_an_8b_forward_in_fp8_stays_on_its_device():
     """Meta tensors raise if they are read or mixed with another device's. lab/ tests bfloat16."""
     module = models.build("8b", torch.device("meta"))

@@ -50,6 +50,7 @@ def hold_a_copy(registry, pipe):
     time.sleep(600)
 
 
+@pytest.mark.thorough
 def test_eight_processes_share_one_copy_which_outlives_its_maker(tmp_path):
     def start(n_processes):
         for _ in range(n_processes):

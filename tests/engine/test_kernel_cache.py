@@ -47,6 +47,7 @@ def get_triton_cache():
     return Path(pytest.importorskip("triton").knobs.cache.dir)
 
 
+@pytest.mark.thorough
 @pytest.mark.skipif(find_compiler() is None, reason="needs a C++ compiler")
 def test_kernels_are_cached_although_the_home_folder_is_read_only(tmp_path):
     ensure_cache_folder().chmod(0o500)

@@ -87,6 +87,7 @@ def transformers_norm(x, weight):
     return norm(x.float())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("adds", [True, False])
 def test_add_norm(case, adds):
     x, delta, weight = case.random(5, 96), case.random(5, 96), case.random(96)

@@ -23,6 +23,7 @@ def logits(engine):
     return engine.score(engine.encoder.encode_all([CHAT]))[0].objectives
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("tied", "method", "dtype"),
     [

@@ -35,6 +35,7 @@ FLOAT32_BOUND = 1e-5
 DTYPE_SETTINGS = [{}, {"compute": "model"}, {"dtype": "float32"}]
 
 
+@pytest.mark.thorough
 @for_mixes(12)
 def test_reference_matches_transformers_bitwise_in_any_batch(load, mix):
     engine = load(numerics="reference")
@@ -99,6 +100,7 @@ QWEN = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
 GPT = {"num_local_experts": 4, "num_experts_per_tok": 2, "head_dim": 16, "sliding_window": 64}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "fields", "n_threads", "settings"),
     [
@@ -183,6 +185,7 @@ def test_cpu_bucket_sizes_are_few_close_and_limited_by_a_flop_budget(monkeypatch
     assert probing.find_agreeing_sizes(layers, 20_000)[-3:] == (2048, 2304, 2560)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("error", "expected_sizes", "warning"),
     [

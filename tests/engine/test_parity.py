@@ -28,6 +28,7 @@ def skipped(result):
     return [name.split(" (")[0] for name in result.skipped]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32"])
 def test_reference_numerics_match_bitwise_with_any_bos_and_head_dtype(config, dtype):
     result = verify(replace(config, dtype=dtype, bos="none", head_dtype="float32"))
@@ -55,6 +56,7 @@ def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypa
     assert not result.passed
 
 
+@pytest.mark.thorough
 def test_an_engine_that_drops_the_bos_fails_and_is_not_served(config, monkeypatch):
     config, encode = replace(config, verify_at_start=True), OfflineScorer.encode
     load = get_backend_factory("engine", FakeGpuConfig())
@@ -81,6 +83,7 @@ def test_chats_that_the_model_rejects_are_listed_as_skipped(config, tmp_path):
     assert skipped(result) == ["system", "long prompt", "long answer", "tool call", "tool result"]
 
 
+@pytest.mark.thorough
 def test_the_report_explains_a_skipped_comparison_and_the_fallback(config, monkeypatch):
     monkeypatch.setattr(self_checks.packing, "count_layers", lambda module: 3)
     monkeypatch.setattr(parity, "read_free_bytes", lambda _: 0)
@@ -128,6 +131,7 @@ def test_on_a_gpu_reference_may_differ_from_the_pipeline_by_rounding():
     )
 
 
+@pytest.mark.thorough
 def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(
     config, monkeypatch, tmp_path
 ):
@@ -145,6 +149,7 @@ def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(
     assert not verify(config).passed
 
 
+@pytest.mark.thorough
 def test_a_template_with_only_sharegpt_roles_passes(config):
     template = (
         "{% for m in messages %}"
@@ -160,6 +165,7 @@ def test_a_model_that_was_trained_without_a_bos_passes(config, tmp_path):
     assert verify(replace(config, model=str(folder), max_tokens=64)).passed
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("shift", "edit", "sentence"),
     [(0.1, "", "agree with"), (1.0, "", "DIFFER from"), (0.0, "!", "has changed")],

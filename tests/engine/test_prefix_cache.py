@@ -18,6 +18,7 @@ from cluster.errors import NotFinite
 FAST = {"numerics": "fast", "min_shared_tokens": 1}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "settings", [{}, {"dtype": "float32"}, {"attention": "eager"}, FAST], ids=str
 )
@@ -92,6 +93,7 @@ def test_a_failed_forward_pass_caches_nothing_and_leaks_no_slots(random_checkpoi
     assert (engine.prompt_stats.bytes, engine.prefix_cache.match(group(1)[0].input_ids)) == (0, 0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [{}, {"dtype": "float32"}, {"attention": "eager"}], ids=str)
 def test_a_nan_in_one_response_does_not_affect_others_with_its_prompt(random_checkpoint, settings):
     engine, (bad, good) = load_engine(random_checkpoint, **settings), group(2)
@@ -139,6 +141,7 @@ def scale_one_layer(pools):
     pools[1] *= 1.01
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "fault"),
     [(FAST, swap_layers), ({}, scale_one_layer), ({}, lambda pools: pools.pop(1))],

@@ -113,6 +113,7 @@ def test_a_fault_in_bfloat16_alone_also_rejects_the_fused_layers(random_checkpoi
     assert info.execution_plan.startswith("Transformers layers")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "fault",
     [
@@ -200,6 +201,7 @@ def _broken_cudnn(monkeypatch):
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", attend_unless_cudnn)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("_broken_cudnn", "varlen_calls")
 @pytest.mark.parametrize("is_enabled", [True, False])
 def test_a_broken_cudnn_does_not_refuse_the_model(random_checkpoint, request, is_enabled):

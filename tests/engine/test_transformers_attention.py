@@ -59,6 +59,7 @@ def eager(folder, encodings=ENCODINGS):
     return pytest.approx(plain_rewards(folder, encodings, attention="eager"), abs=3e-5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("numerics", "forward"), [("invariant", "packed"), ("reference", "own")])
 def test_the_engine_gives_the_rewards_of_eager_attention(folder, numerics, forward):
     engine = load_engine(folder, dtype="float32", numerics=numerics, max_tokens=120)
@@ -74,6 +75,7 @@ def test_a_failed_self_check_falls_back_to_the_rewards_of_eager_attention(folder
     assert rewards(engine, ENCODINGS) == eager(folder)
 
 
+@pytest.mark.thorough
 def test_verify_compares_with_eager_attention(folder):
     config = EngineConfig(model=str(folder), dtype="float32", max_tokens=200)
     result = TransformersReference(config, 200).reward(CHAT)
@@ -81,6 +83,7 @@ def test_verify_compares_with_eager_attention(folder):
     assert verify(config).passed
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("numerics", ["fast", "reference"])
 def test_training_starts_from_the_rewards_of_eager_attention(folder, numerics):
     config = TrainConfig(model=str(folder), numerics=numerics)

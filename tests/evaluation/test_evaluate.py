@@ -105,6 +105,7 @@ PUBLISHED = {
 PRIOR_OF_1000 = {"anthropic_helpful": 717, "anthropic_hhh": 860, "shp": 797, "summarize": 623}
 
 
+@pytest.mark.thorough
 def test_rewardbench_reproduces_the_published_scores_from_the_published_counts():
     for family, members in PUBLISHED.items():
         for name, hits in members.items():
@@ -589,6 +590,7 @@ def test_an_output_folder_accepts_another_model_but_no_other_change():
             evaluate_rows(**{"rows": ROWS} | change, out=Path("out"))
 
 
+@pytest.mark.thorough
 def test_the_command_writes_results_report_and_plot_for_any_model_name(smallest_checkpoint):
     names = ["a/b", "a_b", "m@[v2]", "./🙂", "x" * 120 + "/" + "y" * 120]
     for name in names:

@@ -108,6 +108,7 @@ def test_same_rollouts_get_same_rewards(hook, reward, tiny_tokenizer):
         assert prompt == original
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("hook", WITH_FAILED)
 def test_only_sample_faults_are_substituted(hook, scorer):
     assert score(hook, [USER], "word " * 10_000) == FAILED
@@ -119,6 +120,7 @@ def test_only_sample_faults_are_substituted(hook, scorer):
             score(hook, [USER], "12")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("hook", WITH_FAILED)
 def test_the_first_use_of_failed_is_logged_with_the_remedy(hook, caplog):
     for n in (10_000, 11_000):
@@ -137,6 +139,7 @@ def substituted(cause):
     return replace(made_score(0.0), components={"own": component})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("hook", [*WITH_FAILED, "verifiers trace", "ray data"])
 def test_if_failed_is_logged_once_for_each_cause(hook, scorer, caplog):
     for cause in ("`timeout_s`", "`timeout_s`", "`memory_mib`"):

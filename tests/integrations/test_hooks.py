@@ -112,6 +112,7 @@ def rewards(reward):
     return [reward(("Hi", "4")), reward(("Hi", "5"))]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("hook", [*OF_BATCHES, "verl", "skyrl"])
 def test_hook_returns_the_service_reward_or_the_substitute(hook, rewards, scorer):
     rewards = float32(rewards) if hook in ("openrlhf", "nemo-rl") else rewards

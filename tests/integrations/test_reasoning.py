@@ -176,6 +176,7 @@ def serve(url, scorer, caplog):
     return serve
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "names", [QUICK, pytest.param(sorted({*SOURCES} - {*QUICK}), marks=pytest.mark.slow)]
 )

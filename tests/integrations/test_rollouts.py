@@ -136,6 +136,7 @@ def test_masked_tokens_that_only_end_the_reasoning_are_no_reply(by_slime, sent):
     assert sent() == [WEATHER, answer("<think>Hm</think>12")]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "pieces"),
     [
@@ -179,6 +180,7 @@ def test_forced_text_stays_in_verls_turn(sent):
     assert sent() == [WEATHER, answer("<think>Add Time is up.</think>12")]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("call", "output"),
     [
@@ -235,6 +237,7 @@ def test_a_guess_about_masked_text_warns_once(by_slime, warnings, start, masked,
     assert MEANING in warning
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("meaning", ["tool", "forced"])
 @pytest.mark.parametrize(
     ("start", "masked"),

@@ -113,6 +113,7 @@ def send(url, scorer, load_policy):
         yield send
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "stop"), [("qwen2_5", "<|im_end|>"), ("phi3", "<|end|>"), ("phi3", "")]
 )
@@ -129,6 +130,7 @@ def test_a_templated_chat_is_scored_as_its_messages(send, load_policy, name, sto
     assert found == dict.fromkeys(found, found["HTTP, messages"])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["qwen2_5", "words"])
 @seeded
 @given(

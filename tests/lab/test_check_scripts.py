@@ -64,6 +64,7 @@ def test_gpu_check_names_existing_test_files():
     assert all((run.ROOT / path).is_file() for path in run.TESTS)
 
 
+@pytest.mark.thorough
 def test_gpu_check_reports_a_vllm_that_does_not_start(tmp_path, monkeypatch, smallest_checkpoint):
     monkeypatch.setattr(report, "_run_in_subprocess", lambda _, work, *args: work(*args))
     monkeypatch.setattr(measurements, "TIMING_S", 1e-9)

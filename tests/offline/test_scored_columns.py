@@ -12,6 +12,8 @@ from cluster.data.files import scored_columns
 from cluster.data.files.jsonl import row_writer, to_json_line
 from cluster.rlhf.training.pairs import training_query
 
+pytestmark = pytest.mark.thorough
+
 USER, REPLY = {"role": "user", "content": PROMPT}, {"role": "assistant", "content": GOOD}
 SCORE = "score in --model tiny --out"
 

@@ -81,6 +81,7 @@ def source(tmp_path):
     return str(write_lines(tmp_path / "pairs.jsonl", PAIRS))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_redeployment_aborts_an_evaluation(scorer, url, source, change):
     def redeploy(*_):
@@ -106,6 +107,7 @@ def test_an_evaluation_resumes_only_with_the_original_settings(
     assert len(run().models[0].judged) == len(PAIRS)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_redeployment_aborts_scoring_and_writes_no_file(scorer, url, source, tmp_path, change):
     def redeploy(_):
@@ -148,6 +150,7 @@ def test_a_brief_outage_between_calls_does_not_abort_scoring(scorer, url, source
     assert (report.n_rows, report.n_bad, scorer.n_outages) == (len(PAIRS), 0, 0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("status", [404, 403], ids=["older service", "route blocked"])
 def test_an_evaluation_resumes_once_the_service_reports_its_plan(
     scorer, url, source, tmp_path, status

@@ -84,6 +84,7 @@ async def test_a_connection_error_is_an_outage_and_no_progress():
     assert await reward.score_actions("break a pipe") == [FAILED]
 
 
+@pytest.mark.thorough
 async def test_a_retry_does_not_blame_a_sample_for_the_outage_that_it_met(monkeypatch):
     monkeypatch.setattr("cluster.rewards.workers.limits.START_TIMEOUT_S", 0)
     reward = Reward(call="support.reward_functions:hangs_on_code", timeout_s=0.2)
@@ -106,6 +107,7 @@ async def test_an_async_function_that_is_never_idle_keeps_nothing_of_its_calls(t
     held.cancel()
 
 
+@pytest.mark.thorough
 async def test_only_identified_failures_are_the_samples_fault():
     reward = Reward(call=FUNCTION, timeout_s=600, memory_mib=128)
     blamed = ["refuse", "grow", "die"]
@@ -161,6 +163,7 @@ async def test_a_timeout_is_the_samples_fault_only_while_other_samples_succeed(t
     assert await reward.score(*"abcdef", outage_file=str(outage)) == ["not_ready"] * 6
 
 
+@pytest.mark.thorough
 async def test_an_outage_that_ends_before_the_controls_is_not_the_samples_fault(tmp_path):
     reward = Reward(call="support.reward_functions:stalls_once", timeout_s=2)
     assert await reward.score("a", f"stall {tmp_path / 'marker'}", "b") == [1, 1, 1]
@@ -171,6 +174,7 @@ async def test_a_leak_is_not_the_fault_of_the_sample_that_exhausts_the_memory():
     assert await reward.score(*"abcdef") == [1] * 6
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("function", ["swallows_errors", "swallows_errors_async"])
 async def test_a_function_cannot_turn_the_memory_limit_into_a_reward(function):
     reward = Reward(call=f"support.reward_functions:{function}", timeout_s=600, memory_mib=64)
@@ -227,6 +231,7 @@ async def test_calls_of_an_async_function_overlap_and_end_independently(tmp_path
     assert await asyncio.gather(*calls) == [[1]] * 63
 
 
+@pytest.mark.thorough
 async def test_an_async_hang_neither_delays_other_calls_nor_becomes_a_reward(tmp_path):
     reward = Reward(call="support.reward_functions:waits_for_file", timeout_s=1)
     (ready := tmp_path / "ready").touch()
@@ -239,6 +244,7 @@ async def test_an_async_hang_neither_delays_other_calls_nor_becomes_a_reward(tmp
     assert component_error(reward.last).sample_fault
 
 
+@pytest.mark.thorough
 async def test_a_rule_times_out_on_a_sample_but_not_because_it_was_suspended():
     others = set(psutil.Process().children())
     reward = Reward(rule={"regex": {"pattern": "^(a+)+$"}}, timeout_s=2)
@@ -320,6 +326,7 @@ async def test_the_deadline_fails_running_and_queued_samples():
     assert await reward.score("a") == [1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("function", [FUNCTION, AWAITED])
 async def test_a_cancelled_call_does_not_block_later_calls(function):
     reward = Reward(call=function, timeout_s=600)
@@ -387,6 +394,7 @@ async def test_a_merged_call_does_not_share_a_slow_batch_of_a_rule():
     assert {i: one.value for i, one in emitted.items()} == dict.fromkeys(range(1, 8), 1)
 
 
+@pytest.mark.thorough
 async def test_a_merged_call_does_not_get_the_outage_of_another():
     dying = [("a", {"do": "die"})] * 4
     reward = Reward(call=FUNCTION)

@@ -442,6 +442,7 @@ async def test_an_overlong_prompt_is_at_fault_before_and_after_a_success(server,
         assert await reward.score(text) == [7]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("overflow", [error(400, OVERFLOW), (413, "Too large", {})])
 async def test_a_judge_under_which_nothing_fits_any_more_blames_no_sample(server, overflow):
     reward = limit_context(server, overflow)
@@ -471,6 +472,7 @@ async def test_the_shortest_prompt_is_rarely_sent_again(server):
     assert len(server.asked) == 203 + n_controls
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_fitted", [False, True])
 async def test_long_prompts_alone_also_reveal_a_broken_judge(server, has_fitted):
     reward = limit_context(server, error(400, OVERFLOW))

@@ -44,6 +44,7 @@ def test_growth_does_not_make_a_small_server_time_out(settings):
     assert server.bought.total() == 400
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(2))
 def test_rejections_that_count_against_the_limit_stay_rare(seed):
     server = SimulatedJudge(reject=RateLimit(5, None, counts_rejections=True), seed=seed)
@@ -52,6 +53,7 @@ def test_rejections_that_count_against_the_limit_stay_rare(seed):
     assert "its backend rejects" in server.bottlenecks["judge0"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "response",
     [rejection(429), NO_QUOTA, rejection(402, **{"retry-after": "1"}), rejection(503)],
@@ -63,6 +65,7 @@ def test_a_limit_per_minute_costs_no_reward_and_little_time(response):
     assert server.elapsed_s < 1.1 * 500 / 3
 
 
+@pytest.mark.thorough
 def test_rejections_that_do_not_depend_on_the_load_do_not_throttle_a_step():
     def reject(server, _):
         return server.random.random() < 0.2 and rejection(429)
@@ -72,6 +75,7 @@ def test_rejections_that_do_not_depend_on_the_load_do_not_throttle_a_step():
     assert grown.elapsed_s < fixed.elapsed_s < 1.25 * 1000 * 4 / 32
 
 
+@pytest.mark.thorough
 def test_the_limit_grows_back_after_an_outage_which_is_no_bottleneck():
     server = SimulatedJudge(reject=lambda server, _: server.now < 100 and rejection(503))
     assert server.score(100, concurrency=32) == {}
@@ -209,6 +213,7 @@ def test_a_server_that_answers_only_probes_does_not_hold_a_step_for_long():
     assert server.elapsed_s < 1300
 
 
+@pytest.mark.thorough
 def test_growth_does_not_cost_a_verdict_that_is_in_time_at_the_first_concurrency():
     server = SimulatedJudge(takes_s=lambda i: (1 if i % 300 else 20) * (1 + server.n_open / 100))
     assert server.score(5000, timeout_s=30) == {}
@@ -220,6 +225,7 @@ def test_an_unknown_finish_reason_must_recur_after_the_control():
     assert server.score(20) == {}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("attempts", "share"), [(1, 0.1), (1, 0.3), (3, 0.5)])
 def test_unknown_finish_reasons_at_random_blame_no_sample(attempts, share):
     server = SimulatedJudge(answer=lambda at, _: at.random.random() < share and reply("", "odd"))
@@ -232,6 +238,7 @@ def test_a_gateway_that_answers_502_under_load_stops_the_growth():
     assert server.n_rejected < 600
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(2))
 def test_stalls_at_random_blame_only_the_sample_that_always_stalls(seed):
     def takes_s(i):
@@ -252,6 +259,7 @@ def test_a_lost_request_is_sent_again():
     assert server.score(20) == {}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [{}, {"timeout_s": 30}])
 def test_a_server_that_freezes_blames_no_sample(settings):
     server = SimulatedJudge(slots=8, takes_s=lambda _: 2)

@@ -52,6 +52,7 @@ def generate(seed, n):
         yield form, rng.choice(BEFORE) + number + rng.choice(UNITS), number
 
 
+@pytest.mark.thorough
 def test_math_accepts_what_math_verify_accepts():
     cases = [(form.replace("@", result), number) for form, result, number in generate(0, 300)]
     accepted = [case for case in cases if library_accepts(*case)]
@@ -59,6 +60,7 @@ def test_math_accepts_what_math_verify_accepts():
     assert [case for case in accepted if not grade(*case)] == []
 
 
+@pytest.mark.thorough
 def test_math_rejects_the_other_numbers_of_a_solution():
     rng = random.Random(1)
     cases = [(f.replace("@", result), rng.choice("1579")) for f, result, _ in generate(1, 150)]
@@ -104,6 +106,7 @@ def test_math_takes_a_final_correction_but_not_a_check(first):
     assert [grade(corrected, "12"), grade(corrected, "13"), grade(checked, "12")] == [0, 1, 1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("spellings", "others"),
     [
@@ -274,6 +277,7 @@ def test_only_text_without_a_value_is_dropped_from_a_box(box, reference, reward)
     assert grade(rf"\boxed{{{box}}}", reference) == reward
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("result", "reference", "reward"),
     [

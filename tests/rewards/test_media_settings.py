@@ -195,6 +195,7 @@ def test_an_expansion_shows_that_a_query_has_media(tag, seen, has_media, is_temp
     )
 
 
+@pytest.mark.thorough
 def test_the_images_of_a_sample_share_its_limit():
     noise = np.random.default_rng(0).integers(0, 255, (2, 1024, 1024, 3), np.uint8)
     Image.fromarray(noise[0]).save(file := io.BytesIO(), "PNG")

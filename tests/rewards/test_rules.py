@@ -24,6 +24,7 @@ def apply_rule(rule, text, answer):
     return make_rule(parse_config(RuleConfig, rule))(Response([], text, fields))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("rule", "answer", "rewards"),
     [

@@ -50,6 +50,7 @@ def sandbox(monkeypatch):
     del sys.modules["sandbox_tests.client"]  # Each test has its own limits and event loop.
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("right", "tests"),
     [

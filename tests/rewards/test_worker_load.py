@@ -83,6 +83,7 @@ def test_a_function_or_a_given_number_of_processes_never_grows(reward):
     assert not may_grow(parse_config(RewardConfig, reward))
 
 
+@pytest.mark.thorough
 async def test_math_adds_a_worker_while_samples_wait_and_memory_is_free(monkeypatch):
     def read_free_bytes():
         readings.append(free_bytes)
@@ -116,6 +117,7 @@ async def test_a_busy_status_of_each_http_library_is_an_outage():
         assert found == ["not_ready"] * 4 + ["scoring_failed"] * 2, library
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("function", ["run_behind_gateway", "run_behind_gateway_async"])
 async def test_a_gateway_error_that_follows_one_response_is_no_outage(function, tmp_path):
     components = Components(make_plan(own={"call": f"support.sandbox_client:{function}"}))
@@ -155,6 +157,7 @@ async def test_responses_that_need_no_backend_do_not_hide_its_outage(function, f
     assert not error.sample_fault
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("fault", "earlier_fault", "best_recent"),
     [
@@ -192,6 +195,7 @@ async def test_an_earlier_control_that_succeeds_does_not_replace_the_recent_ones
     assert await score(components, ["slow code"], **fields) == ["not_ready"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("function", ["run_held_or_fail", "run_held_or_fail_sync"])
 async def test_an_earlier_control_that_hangs_ends_with_its_call(function, tmp_path):
     call = f"support.sandbox_client:{function}"
@@ -267,6 +271,7 @@ async def test_samples_that_time_out_in_a_small_sandbox_get_their_rewards(tmp_pa
     assert 100 < log.stat().st_size < 250
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("function", ["run", "run_async"])
 async def test_a_job_is_told_once_that_samples_wait_for_processes(monkeypatch, function):
     components = Components(make_plan(own={"call": f"support.sandbox_client:{function}"}))

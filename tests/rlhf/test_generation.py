@@ -155,6 +155,7 @@ def test_an_aborted_response_is_requested_again_and_at_last_skipped(server, n_ab
     assert texts(generator(url=server.url)) == [["Yes."] * n for n in (3 - n_aborts, 2, 2)]
 
 
+@pytest.mark.thorough
 def test_a_server_that_begins_to_abort_stops_the_stage_and_loses_nothing(server, sample_logged):
     server.replies = [echo_seed, said("Ye", finish_reason="abort")]
     with pytest.raises(NotReady, match="aborted 17 requests"):
@@ -198,6 +199,7 @@ def test_requests_are_sent_again_after_the_server_has_stopped_aborting(server, s
     assert len(sample_logged(n=8)[0]) == 24
 
 
+@pytest.mark.thorough
 def test_a_server_that_keeps_a_slow_response_alive_does_not_time_out():
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):

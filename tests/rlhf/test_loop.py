@@ -102,6 +102,7 @@ def test_a_stage_trains_on_the_best_complete_and_scored_responses(train):
     assert samples == [([], [])] + [(["At length.", "So"], [-10, -2])] * 5
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["raft", "dpo"])
 def test_the_control_trains_on_as_many_random_rows_and_sends_no_step(train, name):
     score = Mock(side_effect=shorter_is_better)
@@ -148,6 +149,7 @@ def test_row_fields_reach_the_rewards_and_components_are_saved_by_name(train):
         train()
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_trains_the_same_policy_as_an_uninterrupted_one(train, settings):
     del settings["generation"]
     train()
@@ -171,6 +173,7 @@ def test_the_seed_decides_the_dropout_of_a_policy_that_has_any(small_policy):
     assert losses(1, seed=0) == losses(2, seed=0) != losses(1, seed=1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("name", "section"), [("raft", "sft"), ("dpo", "dpo")])
 def test_the_kl_is_the_log_ratio_to_the_initial_policy_in_plain_transformers(
     train, settings, name, section
@@ -321,6 +324,7 @@ def interrupt_at(text):
     return say
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["url", "command"])
 def test_a_missing_generator_fails_at_the_start_unless_training_comes_first(train, capsys, kind):
     with socket.socket() as closed:
@@ -348,6 +352,7 @@ def test_an_unavailable_service_fails_before_any_response(train):
     assert not list(Path().glob("out/*/*"))
 
 
+@pytest.mark.thorough
 def test_too_little_disk_gets_a_warning(train, capsys, monkeypatch):
     train(out="roomy")
     assert "GB free" not in capsys.readouterr().out
@@ -358,6 +363,7 @@ def test_too_little_disk_gets_a_warning(train, capsys, monkeypatch):
         assert ("GB free" in capsys.readouterr().out) == (stages == 2)
 
 
+@pytest.mark.thorough
 def test_a_setting_may_change_until_stored_work_depends_on_it(train):
     def stop_at(text, **changes):
         with pytest.raises(KeyboardInterrupt):
@@ -452,6 +458,7 @@ def list_saved_steps():
     return sorted(path.name for path in Path("out").glob("*/unfinished-001/checkpoints/*-*"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_norm_reported", [True, False])
 def test_trl_stops_at_a_non_finite_gradient_and_keeps_the_last_checkpoint(
     train_with_trl, is_norm_reported
@@ -469,6 +476,7 @@ def test_trl_stops_at_a_non_finite_gradient_and_keeps_the_last_checkpoint(
     assert train_with_trl() == pytest.approx(train_with_trl("whole"), rel=1e-5)
 
 
+@pytest.mark.thorough
 def test_a_step_that_the_loss_scaler_skips_is_no_error(train_with_trl):
     from accelerate import Accelerator
 
@@ -484,6 +492,7 @@ def test_a_step_that_the_loss_scaler_skips_is_no_error(train_with_trl):
     assert all(w.isfinite().all() for w in Policy.load("out/raft/stage-001").module.parameters())
 
 
+@pytest.mark.thorough
 def test_trainer_settings_of_an_earlier_release_are_read_from_task_json(train_with_trl, capsys):
     with pytest.raises(KeyboardInterrupt):
         train_with_trl(until="step 2 of 3", **LORA)
@@ -494,11 +503,13 @@ def test_trainer_settings_of_an_earlier_release_are_read_from_task_json(train_wi
     assert "settings changed: lora" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 def test_rows_whose_prompt_fills_max_length_are_reported(train_with_trl, capsys):
     train_with_trl(max_length=40)
     assert "1 of 6 training rows were dropped" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("sign", "kept"), [(1, -2), (-1, 10)])
 def test_an_unfinished_stage_is_rescored_after_an_upgrade(
     train, train_with_trl, capsys, sign, kept
@@ -521,6 +532,7 @@ def test_an_unfinished_stage_is_rescored_after_an_upgrade(
     assert ("resumes after step 1" in output) == (sign == 1)
 
 
+@pytest.mark.thorough
 def test_a_legacy_run_keeps_the_values_of_a_partly_specified_section(train, capsys):
     train(raft={"sft": {"epochs": 1, "lr": 2e-5}})
     with pytest.raises(ConfigError, match=r"another sft\.epochs"):
@@ -531,6 +543,7 @@ def test_a_legacy_run_keeps_the_values_of_a_partly_specified_section(train, caps
         assert "stored value 2e-05 of `raft.sft.lr`" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("name", "section", "lr"), [("raft", "sft", 2e-5), ("dpo", "dpo", 5e-7)])
 def test_a_pretrained_policy_gets_the_recipes_rate_unless_it_is_set_or_stored(
     train, name, section, lr
@@ -544,6 +557,7 @@ def test_a_pretrained_policy_gets_the_recipes_rate_unless_it_is_set_or_stored(
     assert (read_lr("out"), read_lr("explicit")) == (lr, 3e-4)
 
 
+@pytest.mark.thorough
 def test_a_run_that_stored_no_stage_does_not_pass_on_its_rate(train):
     train(raft={"sft": {"lr": 3e-4}})
     for stage in Path("out/raft").glob("stage-*"):
@@ -569,6 +583,7 @@ def test_default_rates_are_plain_floats_and_stay_defaults_in_a_copy():
         assert [config.lr for config in chosen] == [2e-4, 1e-6]
 
 
+@pytest.mark.thorough
 def test_the_remedy_for_a_stage_without_data_is_accepted(train):
     with pytest.raises(ConfigError, match=r"raise sampling.max_new_tokens or sampling.n"):
         train("dpo", dpo={"sampling": {"n": 1}}, control=True)
@@ -582,6 +597,7 @@ def test_setting_an_attempt_aside_deletes_no_earlier_one(train):
     assert len(list(Path("out").glob("dpo-failed*/stage-000"))) == 2
 
 
+@pytest.mark.thorough
 def test_a_run_resumes_once_with_prompts_that_its_release_read_differently(train, capsys):
     def pretend_earlier_release():
         path = Path("out/raft/made_from.json")
@@ -612,6 +628,7 @@ def test_a_run_does_not_resume_with_other_reward_settings(train):
         train(reward={"bos": "none"})
 
 
+@pytest.mark.thorough
 def test_identical_or_truncated_samples_are_reported_but_a_short_run_is_not(train, capsys):
     train()
     assert not re.search("optimizer|are identical|are truncated|suits a", capsys.readouterr().out)

@@ -105,6 +105,7 @@ def finished(tmp_path_factory, smallest_checkpoint):
     return train(config, evaluate_every=2, warmup_ratio=0.3, min_lr_ratio=0.2)
 
 
+@pytest.mark.thorough
 def test_the_log_has_every_step_and_evaluation_and_is_plotted(finished):
     assert [row for row in finished.log if "lr" in row] == list(map(asdict, finished.steps))
     assert [row["step"] for row in finished.log if "evaluation" in row] == [2, 4, 5]
@@ -130,6 +131,7 @@ def test_a_single_step_changes_the_weights_or_prints_a_warning(config, epochs, l
     assert ("learning rate of 0" in run.messages) == (lr == 0)
 
 
+@pytest.mark.thorough
 def test_a_finished_run_takes_no_step_until_it_is_given_more(config):
     first, again, longer = (train(config, max_steps=n) for n in (2, 2, 3))
     assert (again.steps, again.rewards) == ([], pytest.approx(first.rewards, abs=1e-4))
@@ -137,6 +139,7 @@ def test_a_finished_run_takes_no_step_until_it_is_given_more(config):
     assert longer.messages.endswith(f"wrote {config.out}")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "changes",
     [
@@ -316,6 +319,7 @@ def chat_model(tmp_path, small_policy):
     return str(folder)
 
 
+@pytest.mark.thorough
 def test_a_chat_model_gets_a_dedicated_pad_token_and_a_seeded_head(config, chat_model):
     config = replace(config, model=chat_model)
     runs = [train(config, out=f"{n}", seed=n // 2, **ONLY_WARM_UP) for n in range(3)]
@@ -324,6 +328,7 @@ def test_a_chat_model_gets_a_dedicated_pad_token_and_a_seeded_head(config, chat_
     assert AutoTokenizer.from_pretrained(config.out).pad_token == "[PAD]"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("file", ["value_head.bin", "training_args.bin"])
 def test_training_continues_from_a_pickled_value_head(config, chat_model, file):
     width = json.loads(Path(chat_model, "config.json").read_text())["hidden_size"]
@@ -348,6 +353,7 @@ def test_a_given_chat_template_is_trained_on_and_saved(config, chat_model):
     assert tokenizer.chat_template == Path("chat.jinja").read_text()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("base", "within"), [("float32", 1e-4), ("bfloat16", 0.05)])
 def test_adapters_and_the_head_learn_in_float32_and_are_merged_when_saved(config, base, within):
     run = train(config, lora=LoraSettings(rank=2, base_dtype=base), lr=1e-2, checkpoint_every=5)
@@ -434,6 +440,7 @@ def test_a_run_killed_during_a_checkpoint_resumes_to_identical_files(config):
     assert load_engine(kept[0] / "model", device="cpu").info.dtype == "bfloat16"
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_keeps_the_head_that_it_started_with(config, random_checkpoint):
     """Earlier releases replaced every custom head with a linear `score`."""
     begin = save_family(Path.cwd() / "begin", random_checkpoint, PLAIN)
@@ -449,6 +456,7 @@ def test_a_resumed_run_keeps_the_head_that_it_started_with(config, random_checkp
     assert "score.weight" in load_file(Path("earlier", WEIGHTS))
 
 
+@pytest.mark.thorough
 def test_a_non_finite_gradient_stops_the_run_and_keeps_the_last_checkpoint(config):
     config = replace(config, checkpoint_every=1)
     with infinite_gradient(backward=3), pytest.raises(NotFinite, match="step 3 has a non-finite"):
@@ -464,6 +472,7 @@ def interrupt(config, **changes):
         train_reward_model(replace(config, **changes), Mock(side_effect=KeyboardInterrupt))
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_tokenizes_nothing_and_still_reports_invalid_rows(config):
     write_lines(Path(config.train), [*PAIRS[:6], "{broken"])
     interrupt(config, lr=1.0)  # Without a checkpoint, any setting may change.
@@ -478,6 +487,7 @@ def test_a_resumed_run_tokenizes_nothing_and_still_reports_invalid_rows(config):
         train_reward_model(replace(config, train=moved, out="strict"), strict=True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "changes",
     [

@@ -75,6 +75,7 @@ def list_scripts(tokenizer, name):
             yield script + ("LEAK" if has_end else "")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_a_response_holds_its_whole_turn_and_nothing_after_it(name, tmp_path):
     def serve(asked):

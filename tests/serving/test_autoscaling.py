@@ -144,6 +144,7 @@ def test_the_acceptable_wait_must_be_positive(wait_s):
         TokenPolicy(acceptable_wait_s=wait_s)
 
 
+@pytest.mark.thorough
 def test_the_pickled_policy_runs_without_this_package():
     """Serve sends it by value to its controller, whose environment may be a trainer's."""
     config = AutoscalingPolicy(policy_function="cluster.serving.autoscaling:TokenPolicy")

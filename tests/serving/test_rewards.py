@@ -308,6 +308,7 @@ def test_steps_and_objectives_travel_from_a_replica_over_http_into_a_file(scorer
     assert third.keys() == {"prompt", "response", "reward"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("scores", "path", "options", "key", "values"),
     [

@@ -64,6 +64,7 @@ def test_only_the_policys_own_default_is_not_a_message():
         assert converter.read((prompt, "12")).chat == [helpful, *ASKED, answer("12")]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -101,6 +102,7 @@ def test_tool_definitions_need_the_policy_if_the_reward_model_knows_tools():
     assert "declaration:get_weather" in text_of("llama3", pair)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["gemma4", "gptoss", "qwen3_6", "llama3_1", "glm4_7"])
 @pytest.mark.parametrize("knows_policy", [False, True])
 def test_a_reward_model_without_tools_sees_them_as_text(name, knows_policy, tmp_path):
@@ -246,6 +248,7 @@ def test_a_call_is_read_although_its_definition_stayed_text():
     assert chat[-1] == CALL
 
 
+@pytest.mark.thorough
 def test_the_template_that_wrote_a_nested_definition_writes_it_again(tmp_path):
     make_tokenizer("gptoss").save_pretrained(tmp_path)
     prompt, response, _ = generate("gptoss", "nested schema")
@@ -275,6 +278,7 @@ def test_a_template_in_plain_words_gives_no_part_of_the_prompt_to_the_response(s
         assert read_rollout(converter, prompt, response, 0, asked).chat == [*asked, answer("12")]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["qwen3", "gptoss"])
 def test_an_answer_keeps_its_indentation(name):
     tokenizer, chat = make_tokenizer(name), [*ASKED, answer("    return 12")]

@@ -28,6 +28,7 @@ def policy_parser(name):
     return build_policy_parser(make_tokenizer(name))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", RECORD["texts"])
 def test_the_text_is_read_as_its_chat(name):
     template, policy = name.split()

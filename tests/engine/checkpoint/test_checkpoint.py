@@ -133,6 +133,7 @@ def test_a_tokenizer_with_more_ids_than_the_model_is_rejected(folder, tiny_token
         load_engine(folder)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("change", HARMLESS)
 def test_harmless_differences_in_saved_files_do_not_change_rewards(
     folder, smallest_checkpoint, change
@@ -152,6 +153,7 @@ def test_a_head_saved_under_a_trainers_name_gives_the_same_reward(
     assert score_sample(folder) == score_sample(smallest_checkpoint)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("numerics", ["reference", "invariant"])
 def test_a_pad_token_that_ends_turns_is_read_as_transformers_reads_it(folder, tiny, numerics):
     edit_config(folder, pad_token_id=tiny.closing_ids[-1])

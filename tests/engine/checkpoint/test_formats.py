@@ -47,6 +47,7 @@ def take_weights(folder):
     return {name: tensor.clone() for name, tensor in weights.items()}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("zipped", [True, False])
 def test_a_deepspeed_chat_checkpoint_loads(folder, random_checkpoint, zipped, monkeypatch):
     monkeypatch.setattr("cluster.engine.checkpoint.tensor_files.FULL_HASH_MAX_BYTES", 4096)
@@ -75,6 +76,7 @@ def test_pickled_shards_load_and_none_may_be_missing(folder, random_checkpoint):
         load_engine(folder)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("file", ["adapter_model.safetensors", "adapter_model.bin"])
 def test_an_adapter_saved_as_a_trainers_state_dict_loads(tmp_path, random_checkpoint, file):
     peft = pytest.importorskip("peft")
@@ -91,6 +93,7 @@ def test_an_adapter_saved_as_a_trainers_state_dict_loads(tmp_path, random_checkp
     assert verify(EngineConfig(model=str(folder), numerics="reference", max_tokens=64)).passed
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("task_type", [None, "SEQ_CLS"])
 def test_an_adapter_in_the_folder_of_its_base_is_applied(
     folder, tmp_path, random_checkpoint, task_type, monkeypatch

@@ -170,6 +170,7 @@ def test_a_policys_tokenizer_loads_after_an_outage(hub, served_encoder):
     assert load_policy(hub.name)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("cached", [[], ["config.json"], ["*.json", "*.jinja"]], ids=str)
 def test_an_unwritable_cache_is_named_as_the_cause(hub, tmp_path, random_checkpoint, cached):
     hub.commits[FIRST] = random_checkpoint

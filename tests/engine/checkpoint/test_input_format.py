@@ -91,6 +91,7 @@ def test_openrlhf_is_read_at_the_eos_of_each_turn(folder, numerics):
     assert score.turn_rewards == pytest.approx(expected, abs=1e-4)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", TURNS)
 def test_openrlhf_passes_verify(folder, name):
     edit_config(set_turns(folder, *TURNS[name]), **OPENRLHF)
@@ -167,6 +168,7 @@ def test_a_head_that_follows_the_attention_mask_reads_a_final_pad_token(
     assert engine_ids(folder, head=FAMILIES[name].named) == tokenize(folder, render(folder))
 
 
+@pytest.mark.thorough
 def test_an_adapter_has_the_format_of_its_base_unless_it_has_its_own_head(folder, tmp_path):
     default = engine_ids(folder)
     edit_config(folder, **OPENRLHF)
@@ -191,6 +193,7 @@ def save_token_classifier(folder, model_type, **fields):
     return model(torch.tensor([tokenize(folder, render(folder))])).logits[0, -1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("model_type", "fields"),
     [("qwen3", {}), ("llama", {"token_classification_bias": False}), ("gpt2", {})],

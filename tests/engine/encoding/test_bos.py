@@ -84,6 +84,7 @@ def test_the_templates_bos_is_kept_where_the_model_card_keeps_it(tmp_path, rando
     assert ids == template_ids(folder) != fsfairx_ids(folder)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["Athene", "URM"])
 @pytest.mark.parametrize("template_has_bos", [True, False])
 def test_the_tokenizers_bos_is_added_where_the_model_card_adds_it(

@@ -94,11 +94,13 @@ def encode(encoder, chats):
     ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS)
 def test_random_texts_get_the_same_ids(kind):
     compare(backend := build_backend(kind), generate_texts(backend, 1000))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS)
 def test_words_end_at_the_same_places(kind):
     texts = [f"a{x}{y}{end}" for x, y, end in product(FRAGMENTS, FRAGMENTS, ["", "b"])]
@@ -117,6 +119,7 @@ def test_a_real_vocabulary_gives_the_same_ids_for_every_character(kind, hub_mode
     compare(backend, [*texts, *generate_texts(backend, 5000), *(x * 5000 for x in FRAGMENTS)])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS)
 def test_chats_with_added_tokens_markers_and_malformed_text_are_unchanged(kind):
     backend = build_backend(kind)

@@ -101,6 +101,7 @@ def test_public_templates(name):
     assert any(checked)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("source", (KEEPING | REWRITING).values(), ids=KEEPING | REWRITING)
 def test_prefixes_have_the_ids_of_transformers(source):
     tokenizer, rng = with_template(source), random.Random(0)
@@ -114,6 +115,7 @@ def test_prefixes_have_the_ids_of_transformers(source):
             assert found.input_ids.tolist() == expected
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["qwen2_5", "llama3", "gemma"])
 @pytest.mark.parametrize(
     "options",

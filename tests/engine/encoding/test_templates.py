@@ -149,6 +149,7 @@ def encode_ids(name, conversation):
     return model(name)[0].encode(conversation).input_ids.tolist()
 
 
+@pytest.mark.thorough
 @every_template
 def test_reasoning_tools_and_system_messages_match_the_pipeline_or_are_rejected(name):
     for group, chats in CHATS.items():
@@ -218,6 +219,7 @@ def test_the_end_of_the_prompt_is_found_in_text_and_ids_too(name):
     assert len({(e.prompt_len, *e.input_ids) for e in encoder.encode_all(forms)}) == 1
 
 
+@pytest.mark.thorough
 @every_family
 def test_the_text_of_any_policy_is_scored_as_its_chat(name):
     response_text, greeting = "It is **4**.\n1. Sure", [user("Hi"), answer("Ho")]

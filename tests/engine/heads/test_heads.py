@@ -63,6 +63,7 @@ def encode_ids(scorer, *conversations):
     return [encoding.input_ids.tolist() for encoding in scorer.encode(list(conversations))]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("numerics", ["reference", "invariant", "fast"])
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_family_scores_by_its_published_formula(saved, name, numerics):
@@ -85,6 +86,7 @@ def test_a_family_passes_verify(saved, name):
     assert verify(config).passed
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", [*PRMS, INTERNLM2, "INF-ORM", "Qwen3-Reranker", "ArmoRM"])
 def test_rewards_are_batch_invariant_with_and_without_the_prefix_cache(saved, name):
     engine = load_engine(saved(name), head=FAMILIES[name].named, min_shared_tokens=1)
@@ -182,6 +184,7 @@ def test_worldpm_always_gets_a_system_message_and_skywork_v2_never(model):
         assert encode_ids(scorer, CHAT, terse) == tokenizer.apply_chat_template(seen).input_ids
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "conversation", "reason"),
     [
@@ -251,6 +254,7 @@ def score_chats(folder):
     return [score.reward for score in OfflineScorer(load_engine(folder)).score(CHATS)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("wrapper", "body"),
     [("", "rwtransformer."), ("", "transformer."), ("", ""), ("_orig_mod.module.", "model.")],
@@ -282,6 +286,7 @@ def test_a_llama_factory_adapter_uses_its_value_head_file(tmp_path, save):
     assert_scores_as(FAMILIES[TRL], tmp_path, base, adapted.get_base_model().model)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("name", "task"), [(TRL, "SEQ_CLS"), (TRL, None), ("ArmoRM", None)])
 def test_an_adapter_uses_its_own_head_or_else_the_base_head(tmp_path, saved, name, task):
     pytest.importorskip("peft")

@@ -90,6 +90,7 @@ def test_the_engine_and_verify_load_an_adapters_whole_modules_as_peft_does(
     assert actual == pytest.approx([logits.item()] * 2, abs=1e-4)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("head", ["score", "value_head"])
 def test_an_adapter_without_a_head_uses_the_base_head(tmp_path, random_checkpoint, head):
     base = shutil.copytree(random_checkpoint, tmp_path / "base")
@@ -137,6 +138,7 @@ def assert_rejected_on_running_engine(folder, adapters, base, reason):
     assert rewards_of_adapter(engine, "helpful") == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("reason", INVALID_ADAPTERS)
 def test_an_invalid_adapter_is_rejected_and_others_keep_working(
     tmp_path, random_checkpoint, adapters, reason
@@ -147,6 +149,7 @@ def test_an_invalid_adapter_is_rejected_and_others_keep_working(
     assert_rejected_on_running_engine(tmp_path, adapters, random_checkpoint, reason)
 
 
+@pytest.mark.thorough
 def test_an_adapter_must_match_the_base_weights_and_template(tmp_path, random_checkpoint, adapters):
     assert_rejected = partial(
         assert_rejected_on_running_engine, adapters=adapters, base=random_checkpoint
@@ -174,6 +177,7 @@ def test_an_unsupported_adapter_is_rejected(tmp_path, request, base, options, re
         load_engine(save_adapter(tmp_path, request.getfixturevalue(base), **options))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("init", ["pissa", "olora"])
 def test_an_adapter_that_changes_its_base_is_served_only_alone(
     tmp_path, random_checkpoint, adapters, init
@@ -239,6 +243,7 @@ def test_editing_an_adapter_in_the_model_folder_changes_the_revision(tmp_path, r
     assert (before.changed(), after.changed()) == ({""}, set())
 
 
+@pytest.mark.thorough
 def test_an_adapter_that_is_saved_again_is_loaded_again(tmp_path, random_checkpoint, adapters):
     named = {
         "kind": str(save_with_head(tmp_path, random_checkpoint)),
@@ -275,6 +280,7 @@ def test_adapters_share_the_weights_and_prefix_cache_of_their_base(random_checkp
     assert (stats.hits, stats.misses, stats.prompts) == (1, 3, 3)
 
 
+@pytest.mark.thorough
 def test_a_language_model_scores_only_through_adapters_with_heads(tmp_path, language_model):
     save_with_head(tmp_path, language_model)
     engine = load_engine(language_model, adapters={"kind": str(tmp_path)})

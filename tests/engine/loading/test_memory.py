@@ -26,6 +26,7 @@ def held_bytes(engine):
     return sum(weight.nbytes for weight in engine.model.module.parameters())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["plain", "adapter", "ArmoRM"])
 def test_with_low_memory_weights_stay_in_bfloat16_and_rewards_are_equal(
     random_checkpoint, stored_bytes, tmp_path, monkeypatch, kind

@@ -45,6 +45,7 @@ def plain(random_checkpoint, graphed):
     return engine
 
 
+@pytest.mark.thorough
 @for_mixes(8)
 def test_graphs_match_the_eager_forward_pass_bitwise(graphed, plain, mix):
     assert sorted(graphed.model.graphs) == [256, 512, 768]
@@ -52,6 +53,7 @@ def test_graphs_match_the_eager_forward_pass_bitwise(graphed, plain, mix):
         assert rewards(graphed, mix) == rewards(plain, mix)
 
 
+@pytest.mark.thorough
 def test_graphs_run_only_for_packed_inference_within_the_captured_sizes(graphed, recorder):
     assert [list_graph_sizes(graphed.model, rows) for rows in (255, 300)] == [(), (256,)]
     for n_tokens, launches in ((9, GRAPHS_PER_FORWARD), (768, GRAPHS_PER_FORWARD), (769, 0)):
@@ -68,6 +70,7 @@ def test_no_graphs_are_captured_on_a_cpu(load):
     assert load(device="cpu", cuda_graph_rows=512).model.graphs == {}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("host", ["reads a value", "counts"])
 def test_a_model_that_cannot_be_captured_runs_without_graphs(random_checkpoint, caplog, host):
     model, runs = engine_as_on_gpu(random_checkpoint, "invariant").model, count(1)
@@ -112,6 +115,7 @@ def test_the_real_compiler_gives_the_rewards_of_plain_transformers(smallest_chec
     torch.compiler.reset()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("obstacle", [None, "not be batch-invariant", "no C++ compiler"])
 def test_layers_are_compiled_or_the_reason_is_logged(
     random_checkpoint, monkeypatch, caplog, request, obstacle

@@ -66,6 +66,7 @@ def chats():
     return [*shared, *(Encoding(x) for x in own), shared[1]]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("family", FAMILIES)
 def test_fused_layers_are_as_accurate_as_transformers_layers(family):
     model, batch = PackedRewardModel(build(family), "invariant"), pack(chats(), "invariant")

@@ -39,6 +39,7 @@ def updated_once(policy, **changes):
     return learner
 
 
+@pytest.mark.thorough
 def test_a_non_finite_gradient_changes_no_weight(small_policy):
     learner = Learner(Policy.load(str(small_policy)), CONFIG)
     with infinite_gradient(), pytest.raises(NotFinite, match="non-finite loss or gradient"):
@@ -139,6 +140,7 @@ def test_the_kl_coefficient_adapts_to_its_target(seen, factor):
     assert losses.next_kl_coef(0.1, seen, 6.0, n=100, horizon=1000) == pytest.approx(0.1 * factor)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("estimator", ["gae", "grpo"])
 def test_a_restored_learner_makes_the_same_update(small_policy, tmp_path, estimator):
     saved = updated_once(small_policy, advantage_estimator=estimator, mini_batch_size=2)

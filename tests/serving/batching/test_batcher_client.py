@@ -130,6 +130,7 @@ async def test_the_backoff_follows_retry_after_up_to_a_limit(submit, seconds):
     assert 0.5 <= (time.monotonic() - started) / min(seconds, MAX_RETRY_AFTER_S) <= 1
 
 
+@pytest.mark.thorough
 async def test_retries_continue_through_an_hour_long_outage(submit):
     assert await submit(Batcher(*[NotReady("starting") for _ in range(3000)], {}), 1) == [score(1)]
 

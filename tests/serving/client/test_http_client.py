@@ -299,6 +299,7 @@ OTHER_ROUTES = ('{"/r": "reward"}', 200)
 STARTING_ROUTES = [("Route table is not populated yet.", 503), ("{}", 200), ('{"/rm": "a"}', 200)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("table", [*STARTING_ROUTES, OTHER_ROUTES])
 def test_a_call_waits_for_the_route_of_its_application(connect, listen, table, caplog):
     client = connect(f"{listen(make_starting_proxy(table, 1, RESULTS))}/rm")
@@ -306,6 +307,7 @@ def test_a_call_waits_for_the_route_of_its_application(connect, listen, table, c
     assert ("one of: /r." in caplog.text) == (table == OTHER_ROUTES)
 
 
+@pytest.mark.thorough
 def test_a_wrong_prefix_fails_after_a_minute(listen):
     pauses, url = [], listen(make_starting_proxy(OTHER_ROUTES, 1000, RESULTS))
     with pytest.raises(NotReady, match=r"route_prefix, one of: /r$"):

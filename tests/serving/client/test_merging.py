@@ -174,10 +174,12 @@ async def test_a_gateway_that_rejects_a_merged_request_fails_no_call(service, en
     assert rewards_of(first + second) == expected(encoder, ["a", "b"])
 
 
+@pytest.mark.thorough
 def test_calls_that_cannot_be_merged_leave_the_trainer_most_of_its_open_files(service):
     assert python("-c", TRAINER, service.url) == "400 True\n"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("cls", [HttpClient, BlockingAsyncClient])
 def test_clients_outlast_a_lost_request_but_report_a_wrong_address(service, encoder, cls):
     client = cls(service.url, pause=lambda _: None)

@@ -39,6 +39,7 @@ def serve_versions(scorer, versions, change=CHANGES["weights"]):
     scorer.score = score
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("change", CHANGES)
 def test_all_scores_come_from_the_latest_version(connect, scorer, change):
     serve_versions(scorer, chain([1, 2, 1, 2, 1], repeat(2)), CHANGES[change])

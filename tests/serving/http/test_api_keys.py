@@ -43,6 +43,7 @@ def test_all_native_routes_but_the_probes_need_a_key(connect):
         assert client.request(method, path).status_code == expected, path
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("header", "values", "expected"),
     [

@@ -48,6 +48,7 @@ def test_no_file_names_another_host_parses_html_or_stores_a_key():
     assert not re.findall(r"localStorage|sessionStorage|document\.cookie", text)
 
 
+@pytest.mark.thorough
 def test_the_scripts_pass_the_type_checker():
     rules = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--skipLibCheck"]
     target = ["--target", "es2022", "--module", "es2022", "--lib", "es2023,dom,dom.iterable"]
@@ -78,6 +79,7 @@ PASTED = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("pasted", "expected"), PASTED)
 def test_a_pasted_row_gives_its_responses_or_the_reason_why_not(pasted, expected):
     script = (CONSOLE / "conversation.js").read_text()
@@ -127,6 +129,7 @@ def test_responses_are_ranked_with_their_parts_their_errors_and_their_tokens(pag
     assert "<|eot_id|>" in special_tokens(page)[-1]
 
 
+@pytest.mark.thorough
 def test_a_rubric_in_the_fields_and_a_groups_comparisons_are_shown_in_words(page, scorer):
     rewards = {"rubric": {"judge": {"app": "j", "criteria": "info.rubrics"}}}
     scorer.plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
@@ -150,6 +153,7 @@ def test_a_rubric_in_the_fields_and_a_groups_comparisons_are_shown_in_words(page
     ]
 
 
+@pytest.mark.thorough
 def test_a_wrong_key_shows_an_error_and_the_right_one_works(page):
     page.get_by_label("API key").fill("wrong")
     page.get_by_role("button", name="Rank", exact=True).click()
@@ -158,6 +162,7 @@ def test_a_wrong_key_shows_an_error_and_the_right_one_works(page):
     assert len(rank(page)) == 3
 
 
+@pytest.mark.thorough
 def test_pasted_text_fills_the_form_or_shows_an_error(page):
     paste(page, "User: a\nAssistant: b\nUser: c\nAssistant: d")
     assert page.locator("[aria-label^='Role of turn']").count() == 3
@@ -166,6 +171,7 @@ def test_pasted_text_fills_the_form_or_shows_an_error(page):
     assert "Supported formats" in page.text_content("dialog .message")
 
 
+@pytest.mark.thorough
 def test_a_link_restores_the_comparison_from_its_fragment(page, console_url):
     page.get_by_label("Response 1", exact=True).fill("grüße 🙂")
     rank(page)
@@ -175,6 +181,7 @@ def test_a_link_restores_the_comparison_from_its_fragment(page, console_url):
     assert other.get_by_label("Response 1", exact=True).input_value() == "grüße 🙂"
 
 
+@pytest.mark.thorough
 def test_the_keyboard_alone_is_enough(page):
     page.get_by_label("Response 1", exact=True).focus()
     page.keyboard.type(" and no more")
@@ -201,10 +208,12 @@ def test_a_file_of_100_000_rows_is_summarized_with_its_failed_and_invalid_rows(p
     assert page.locator("#explore canvas").count() == 3
 
 
+@pytest.mark.thorough
 def test_a_file_without_rewards_shows_an_error(explore):
     assert "No row of this file has a reward" in explore([{"prompt": "p", "response": "r"}])
 
 
+@pytest.mark.thorough
 def test_rows_of_two_models_show_where_they_disagree(page, explore):
     rows = [group(0) | {"other_rewards": [1, 2, 3, 4]}, group(7) | {"other_rewards": [4, 3, 2, 1]}]
     assert "the same response first for 50.0% of the prompts." in explore(rows)
@@ -212,6 +221,7 @@ def test_rows_of_two_models_show_where_they_disagree(page, explore):
     assert texts(table, "tbody .response")[0].startswith("response 7-")
 
 
+@pytest.mark.thorough
 def test_each_reward_component_is_a_column_that_is_checked_for_length_bias(page, explore):
     def row(i):
         found = {"long": {"value": i + 0.5}, "right": {"value": i % 2}, "style": {"value": None}}
@@ -224,6 +234,7 @@ def test_each_reward_component_is_a_column_that_is_checked_for_length_bias(page,
     page.get_by_text("Longer responses get higher rewards: length explains 100%").wait_for()
 
 
+@pytest.mark.thorough
 def test_a_row_opens_in_compare(page, explore):
     explore([group(3)])
     page.get_by_role("button", name="Compare").first.click()
@@ -231,6 +242,7 @@ def test_a_row_opens_in_compare(page, explore):
     assert page.locator(".responses textarea").count() == 4
 
 
+@pytest.mark.thorough
 def test_hostile_text_stays_text_in_every_field(page, explore):
     paste(page, json.dumps([{"role": HOSTILE, "content": HOSTILE}, *PROMPT]))
     page.get_by_label("Response 1", exact=True).fill(HOSTILE)
@@ -241,6 +253,7 @@ def test_hostile_text_stays_text_in_every_field(page, explore):
     assert page.locator("main img, main script, main b").count() == 0
 
 
+@pytest.mark.thorough
 def test_a_phone_needs_no_scrolling_sideways(page, explore):
     page.set_viewport_size({"width": 390, "height": 844})
     rank(page)

@@ -7,6 +7,8 @@ from support.layouts import BAD, GOOD, NEW_PROMPT, PROMPT, SHAPES, edit, make_la
 
 from cluster import EngineConfig, score_file
 
+pytestmark = pytest.mark.thorough
+
 READ_TEXTS = """async (rows) => {
   const script = document.querySelector("script[type=module]").src;
   const { tableOf, responsesOf } = await import(new URL("rows.js", script));

@@ -11,6 +11,8 @@ from cluster.config import EngineConfig
 from cluster.data.files.jsonl import read_log, write_rows
 from cluster.offline.second_opinion import rescore_file
 
+pytestmark = pytest.mark.thorough
+
 START = 1_800_000_000
 SHA = "0123456789abcdef0123456789abcdef01234567"
 

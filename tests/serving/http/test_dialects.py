@@ -72,6 +72,7 @@ REJECTED = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("path", "body", "message"), REJECTED)
 def test_unsupported_input_is_rejected_instead_of_ignored(client, path, body, message):
     response = client.post(path, json=body)
@@ -215,12 +216,14 @@ DATA = {
 }
 
 
+@pytest.mark.thorough
 @settings(UNSHRUNK, max_examples=150)
 @given(st.sampled_from(list(ENDPOINTS)), st.dictionaries(st.sampled_from(KEYS), VALUES, max_size=4))
 def test_no_request_body_causes_a_server_error(client, path, body):
     assert client.post(path, json=body).status_code in (200, 400, 413, 422)
 
 
+@pytest.mark.thorough
 @settings(UNSHRUNK, max_examples=300)
 @given(st.lists(st.fixed_dictionaries(TENSOR, optional=DATA), max_size=3), st.binary(max_size=40))
 def test_no_tensor_causes_a_server_error(client, inputs, data):

@@ -55,6 +55,7 @@ def assert_error(response, error, dialect, form):
     assert (response.headers.get("Connection") == "close") == (error.http_status in (408, 413))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("dialect", "path", "body", "form"), [*REQUESTS, AT_THE_NATIVE_PATH])
 class TestAnErrorUsesTheFormatOfTheRequestsDialect:
     def test_for_every_error_class(self, client, scorer, metrics, dialect, path, body, form):
@@ -73,6 +74,7 @@ class TestAnErrorUsesTheFormatOfTheRequestsDialect:
         assert ("find-me" in caplog.text, "secret" in caplog.text) == (True, True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("dialect", "path", "body", "form"), REQUESTS)
 class TestAnUnparsedRequestGetsTheErrorFormatOfItsPath:
     def test_by_the_app_under_any_prefix(self, http_app, dialect, path, body, form):

@@ -22,6 +22,8 @@ from cluster.config import HttpConfig
 from cluster.data.results import valid_items
 from cluster.errors import error_of
 
+pytestmark = pytest.mark.thorough
+
 EXCHANGES = [
     pytest.param([] if name == "native" else [name], exchange, id=f"{name}: {exchange['name']}")
     for name in ("native", *HttpConfig().dialects)

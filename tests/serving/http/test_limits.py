@@ -32,6 +32,7 @@ UPLOADS = {  # name: (settings, [(start in seconds, end in seconds, status) for 
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("settings", "uploads"), UPLOADS.values(), ids=UPLOADS)
 async def test_unfinished_uploads_are_bounded(virtual_time, http_app, settings, uploads):
     async def body(seconds):

@@ -3,12 +3,15 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from click.testing import CliRunner
 from support.console import HOSTILE, texts
 from support.effects import QUALITY, make_plan, send
 from support.runs import Watched
 
 from cluster.cli import main
+
+pytestmark = pytest.mark.thorough
 
 TEXT = f"</script><!--{HOSTILE} $data \u2028 é"
 

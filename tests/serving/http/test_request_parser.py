@@ -83,6 +83,7 @@ INVALID_FIELDS = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("fault", "message"), INVALID_FIELDS)
 def test_an_invalid_field_fails_the_request_with_its_reason(connect, fault, message):
     assert message in get_error_message(
@@ -112,6 +113,7 @@ BODIES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("message", BODIES)
 def test_a_malformed_body_is_rejected_and_later_requests_succeed(client, message):
     for body in BODIES[message]:
@@ -138,6 +140,7 @@ SIZES = [  # a value or 16 characters count as a token, and a prompt counts for 
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("limit", "size", "payload"), SIZES)
 def test_a_request_over_a_limit_is_rejected_before_it_is_encoded(
     connect, scorer, limit, size, payload
@@ -169,6 +172,7 @@ def test_a_huge_per_turn_expansion_is_rejected_before_anything_is_encoded(client
     assert "per_turn expands the request" in response.json()["error"]["message"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("depth", [200, 600, 5000])
 @pytest.mark.parametrize("key", ["fields", "tools", "chat_template_kwargs", "messages", "group"])
 def test_a_deeply_nested_item_fails_alone(client, key, depth):
@@ -189,6 +193,7 @@ def test_too_many_tools_fail_each_response_of_their_item_only(client):
     assert ["5000 tools" in result["error"]["message"] for result in failed] == [True] * 1000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "shared",
     [

@@ -17,6 +17,7 @@ def as_one_turn(client, response):
     return native(client, messages=[USER, {"role": "assistant", "content": response}])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("prompt", "start", "end"),
     [
@@ -67,6 +68,7 @@ def test_response_continues_a_prefill(client):
         assert native(client, **pair) == client.post("/get_reward", json=pair).json() == expected
 
 
+@pytest.mark.thorough
 def test_reward_for_failed_stops_when_every_sample_fails(connect):
     client, body = connect(reward_for_failed=-9.0), {"prompt": "Hi", "response": "word " * 5000}
     responses = [client.post("/get_reward", json=body) for _ in range(32)]

@@ -24,6 +24,7 @@ async def get_effects(job):
     return (await job.settle()).runs[0].effects
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("call_size", [1, 7, 80])
 async def test_the_figures_do_not_depend_on_how_a_step_is_sent(monkeypatch, tmp_path, call_size):
     rng = np.random.default_rng(call_size)
@@ -70,6 +71,7 @@ async def test_a_substitute_counts_as_trained_on_but_not_as_clipped(monkeypatch)
     assert (await get_effects(job))["reward"]["agreement"] == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("share_cut", [0.1, 0.4])
 async def test_substitutes_give_noise_no_agreement(monkeypatch, share_cut):
     rng = np.random.default_rng(0)

@@ -63,6 +63,7 @@ async def test_steady_traffic_is_cut_into_bursts(job):
     assert [step.waited_s for step in await job.steps()] == [300, 300, 300, 100]
 
 
+@pytest.mark.thorough
 async def test_a_long_run_stays_whole_within_a_fixed_size(job):
     sizes = []
     for step in range(3000):

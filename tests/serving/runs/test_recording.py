@@ -95,6 +95,7 @@ CONVERSATIONS = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [1, 2, 10])
 async def test_rescoring_with_the_same_model_gives_the_same_bits(job, tmp_path, size):
     scorer, n_scored = OfflineScorer.load(EngineConfig(model="tiny", device="cpu")), 0
@@ -113,6 +114,7 @@ async def test_rescoring_with_the_same_model_gives_the_same_bits(job, tmp_path, 
     assert f"{n_scored} of {n_scored} responses got the same reward" in printed
 
 
+@pytest.mark.thorough
 async def test_the_folder_stays_within_its_size_and_spans_the_run(job):
     job.folder.mkdir()
     (mine := job.folder / "notes.jsonl").write_text("")
@@ -157,6 +159,7 @@ async def test_a_full_disk_is_reported_and_recording_resumes(job, monkeypatch):
     assert len([path for path in job.folder.glob("*/*") if path.is_file()]) == 1
 
 
+@pytest.mark.thorough
 async def test_a_disk_that_hangs_holds_up_no_report(job, monkeypatch):
     released = threading.Event()
     monkeypatch.setattr(os, "fsync", lambda _: released.wait())

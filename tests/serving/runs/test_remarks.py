@@ -38,12 +38,14 @@ def list_causes(entries, every=100):
     return {kind for end in ends for kind, _ in find_firm_warnings(entries[:end])}
 
 
+@pytest.mark.thorough
 def test_healthy_runs_get_no_warning():
     kinds = [([0.3, 0.7], [0, 2]), ([0.5], [0, 2]), ([0.5], [0]), ([0.2, 0.7, 0.7], [0, 1])]
     runs = (simulate(seed, *kinds[seed % 4], length=[500]) for seed in range(12))
     assert not any(map(list_causes, runs))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("accuracy", "quality", "length", "cause", "words"),
     [

@@ -172,6 +172,7 @@ async def test_a_crash_loop_keeps_its_curve_within_a_fixed_size(monkeypatch):
     assert await job.monitor.claim(range(100)) == set(range(90, 100))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(8))
 async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, seed):
     rng, ids = random.Random(seed), itertools.count(0, 8)
@@ -274,6 +275,7 @@ async def test_a_history_that_an_earlier_release_left_in_the_gcs_continues(job, 
     assert await curves(upgraded) == [flat([1, 2, 3])]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("world", "local", "n"), [("1", "1", 2), ("2", "2", 1), ("2", "1", 1)])
 def test_two_processes_share_an_attempt_only_as_ranks(world, local, n):
     code = "from cluster.serving.client.identity import find_attempt; print(find_attempt())"

@@ -84,6 +84,7 @@ async def test_a_group_reward_runs_again_for_the_whole_group():
     assert list(backends.runs.values()) == [1, 1, 2, 2]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("patience_s", "deadline_s", "limit_s"),
     [(100, None, 100), (math.inf, None, 600), (None, None, UNSTATED_RETRY_S), (None, 90, 90)],

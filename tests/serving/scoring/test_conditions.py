@@ -44,6 +44,7 @@ async def test_the_guides_judge_gets_only_what_math_rejects():
     assert len(server.asked) == 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("if_failed", "after_refusal"), [(None, FAILED), (0, 1), (1, SKIPPED)])
 async def test_a_failed_condition_is_no_skip(if_failed, after_refusal):
     first = {"call": "support.reward_functions:as_asked", "if_failed": if_failed}

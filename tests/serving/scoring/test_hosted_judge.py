@@ -90,6 +90,7 @@ async def check_invariance(model):
             assert cached.value == alone.value == component.parts[str(i)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("check", [check_probabilities, check_invariance])
 async def test_a_random_model(folder, check):
     await check(folder)
@@ -114,6 +115,7 @@ async def test_grades_and_logits(folder):
     assert found.value == pytest.approx((yes - no).item(), abs=1e-4)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("role", ["user", "assistant"])
 async def test_a_response_cannot_produce_special_tokens(folder, role):
     messages = ["history", {"role": role, "content": "{{ response }}"}, user("Good?")]
@@ -126,6 +128,7 @@ async def test_a_response_cannot_produce_special_tokens(folder, role):
     assert f"12{forged}" in tokenizer.decode(judge.inputs[1])
 
 
+@pytest.mark.thorough
 async def test_json_escapes_in_a_tool_call_cannot_produce_special_tokens(folder):
     template = (
         "{% for m in messages %}{{ m.role }}: {{ m.content }}{% for c in m.tool_calls or [] %}"
@@ -145,6 +148,7 @@ async def test_json_escapes_in_a_tool_call_cannot_produce_special_tokens(folder)
     assert engine.encoder.encode_all([forged])[0].sample_fault
 
 
+@pytest.mark.thorough
 async def test_reasoning_is_switched_off(folder):
     engine = load(folder, chat_template=sources()["qwen3"])
     judge = HostedJudge(engine, prompt="{{ response }}", labels=YES_NO)
@@ -160,6 +164,7 @@ async def test_a_long_input_fails_alone_and_is_never_truncated(folder):
     assert values(found) == [*values(without), "too_long"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("compare", ["ring", "all_pairs"])
 @pytest.mark.parametrize("n_digits", [160, 220], ids=["in a pair", "alone"])
 async def test_blame_for_length_goes_by_tokens(folder, compare, n_digits):
@@ -179,6 +184,7 @@ async def test_a_long_response_is_rejected_before_it_is_expanded(folder):
     assert not judge.inputs
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [{}, {"criteria": "rubric"}, {"compare": "ring"}])
 async def test_an_overlong_prompt_is_not_tokenized_for_each_response(folder, settings, monkeypatch):
     def count(self, text):
@@ -195,6 +201,7 @@ async def test_an_overlong_prompt_is_not_tokenized_for_each_response(folder, set
     assert sum(length > 10_000 for length in lengths) <= 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -225,6 +232,7 @@ async def test_a_judge_s_model_gives_no_reward_of_its_own(folder):
     assert "A" in score.objectives
 
 
+@pytest.mark.thorough
 async def test_a_reward_model_has_no_labels_but_can_score_a_built_input(random_checkpoint):
     engine = load(random_checkpoint, head=None)
     with pytest.raises(ConfigError, match="head: judge"):
@@ -245,6 +253,7 @@ async def test_a_head_file_adds_other_labels(folder, tmp_path):
     assert found.value == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.thorough
 async def test_the_recipe_of_the_pair_preference_model(folder):
     engine_settings, settings = read_recipe("pair_preference")
     judge = HostedJudge(load(folder, **engine_settings), **settings)
@@ -291,6 +300,7 @@ def polar(tmp_path_factory, random_checkpoint):
     return folder
 
 
+@pytest.mark.thorough
 async def test_the_recipe_of_polar(polar):
     judge = HostedJudge(load(polar, head=None), **read_recipe("polar")[1])
     tokenizer = PreTrainedTokenizerFast.from_pretrained(polar)
@@ -345,6 +355,7 @@ def test_doctor_reports_the_label_mass(hub_model, tmp_path):
     assert f"Yes, No get {mass:.2f} of" in check.found
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("judge", "state", "text"),
     [
