@@ -14,11 +14,13 @@ NO_DRIVER = Path(__file__).with_name("no_driver")
 
 def hide_gpus():
     if os.environ.get("TEST_GPU") != "1":
-        _hide_from_this_process()
+        os.environ.pop("CUDA_VISIBLE_DEVICES", None)  # A batch job has it.
+        _hide_from_torch()
+        _hide_from_ctypes()
         _hide_from_new_processes()
 
 
-def _hide_from_this_process():
+def _hide_from_torch():
     try:
         ctypes.CDLL("libcuda.so.1")
     except OSError:
@@ -27,6 +29,17 @@ def _hide_from_this_process():
         import torch
 
         torch.cuda.is_available()  # CUDA reads the variable only once.
+
+
+def _hide_from_ctypes():
+    """Ray, torch and this package count GPUs by loading the driver's libraries by name."""
+    load = ctypes.CDLL.__init__
+    stand_ins = {path.name: str(path) for path in NO_DRIVER.iterdir()}
+
+    def load_without_driver(self, name, *arguments, **options):
+        load(self, stand_ins.get(name, name), *arguments, **options)
+
+    ctypes.CDLL.__init__ = load_without_driver
 
 
 def _hide_from_new_processes():

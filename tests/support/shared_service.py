@@ -65,7 +65,6 @@ def ray_cluster(http_port):
     os.environ.setdefault("RAY_worker_niceness", "0")  # as in a cluster that `serve` starts
     head = {
         "num_cpus": 8,
-        "num_gpus": 0,
         "include_dashboard": False,
         "include_log_monitor": False,  # no test reads its output
         "no_monitor": True,
