@@ -36,6 +36,21 @@ config = parse_config(ClusterConfig, {"replica": {"backend": "sleep"}})
 with local_service(config, replica_options=json.loads(sys.argv[1])):
     print("The service runs.")
 """
+ON_ONE_GPU = """
+import sys, pytest
+from cluster import EngineConfig
+from cluster.errors import ConfigError
+from cluster.offline.annotation_pool import PoolConfig, annotate
+from cluster.rlhf.config import PpoConfig
+from cluster.rlhf.ppo.rollouts import Collector
+from cluster.serving.runtime import ray_session, waiting
+waiting.REPORT_INTERVAL_S = 0.1
+ray_session.start(num_gpus=1)
+with pytest.raises(ConfigError, match="workers reserves 2 GPU, but Ray offers only 1"):
+    Collector(PpoConfig(workers=2, worker_gpus=1, prompts=8, chunk=4), "", None, print)
+rows = list(annotate(sys.argv[1], PoolConfig(EngineConfig(), n=2, gpus=1)))
+print(f"Scored {len(rows)} rows.")
+"""
 
 
 @pytest.fixture
@@ -139,9 +154,16 @@ def test_a_local_service_fails_if_no_replica_fits(container):
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("limit", ["0.5", "2"])
-def test_the_replicas_of_a_local_service_share_the_cores(container, limit):
-    options = json.dumps({"num_replicas": 2})
+@pytest.mark.parametrize(
+    ("limit", "counts"),
+    [
+        ("0.5", {}),
+        ("2", {"num_replicas": 2}),
+        ("2", {"autoscaling_config": {"min_replicas": 2, "max_replicas": 2}}),
+    ],
+)
+def test_the_replicas_of_a_local_service_share_the_cores(container, limit, counts):
+    options = json.dumps(counts)
 
     printed = python("-c", LOCAL_SERVICE, options, env=container | {"CPU_LIMIT": limit})
 
@@ -158,3 +180,15 @@ def test_a_local_service_says_what_it_waits_for(container, tmp_path):
         arguments, container, tmp_path / "log", says=reason, program=[sys.executable]
     ) as process:
         assert "Still waiting after" in process.log
+
+
+@pytest.mark.ray
+def test_workers_do_not_wait_for_a_second_gpu_that_cannot_come(lone_env, tmp_path):
+    source = tmp_path / "in.jsonl"
+    source.write_text(ROW * 200)
+
+    done = run(["-c", ON_ONE_GPU, source], lone_env, program=[sys.executable])
+
+    assert "Scored 200 rows." in done.stdout, done.stderr
+    assert "The GPUs hold only 1 of the 2 engines" in done.stderr
+    assert "1 of 1 workers are loading or waiting for a node; each reserves" in done.stderr

@@ -21,6 +21,8 @@ from cluster.cli.options import (
     build_engine_config,
     engine_options_except,
 )
+from cluster.engine.threads import limit_torch_threads
+from cluster.installation import is_client_only
 from cluster.serving.names import APP
 from cluster.serving.running_service import open_service, open_service_or_job
 
@@ -229,6 +231,8 @@ def doctor(target: str, api_key: str | None, as_json: bool, **options: Any) -> N
     from cluster.doctor import classify_target, run_checks, suggest_next_step
 
     model_setting = {"model": target} if classify_target(target) == "model" else {}
+    if classify_target(target) == "config" and not is_client_only():
+        limit_torch_threads()  # A hosted judge runs here.
     failed = False
     for check in run_checks(target, build_engine_config(**options, **model_setting), api_key):
         failed = failed or check.state == "problem"

@@ -371,7 +371,8 @@ def _start_ray(address: str) -> None:
     from cluster.serving.runtime.waiting import STARTING_RAY, reporting_wait
 
     if address != "local":
-        join(address, quiet=True)
+        with reporting_wait("joining Ray"):
+            join(address, quiet=True)
         return
     with reporting_wait(STARTING_RAY):
         start(log_to_driver=False, logging_level=logging.ERROR)

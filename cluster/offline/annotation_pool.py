@@ -159,7 +159,9 @@ def _size_workers(pool: PoolConfig) -> tuple[int, dict[str, Any]]:
     options: dict[str, Any] = {"num_gpus": pool.gpus, "num_cpus": 0 if pool.app else 1}
     if pool.app or not is_private():
         return n_workers, options
-    if n_workers * pool.gpus > count_offered("GPU"):
+    if pool.config.device == "cpu":
+        options["num_gpus"] = 0
+    elif n_workers * pool.gpus > count_offered("GPU"):
         n_workers = max(1, int(count_offered("GPU") / pool.gpus))
         logger.warning("The GPUs hold only %d of the %d engines.", n_workers, pool.n)
     if n_workers > count_offered("CPU"):

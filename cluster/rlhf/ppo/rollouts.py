@@ -9,6 +9,7 @@ goes straight to `client.score.remote`, so a chunk is scored while the next one 
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -26,14 +27,8 @@ from cluster.rlhf.config import PpoConfig, Sampling
 from cluster.rlhf.policy import Policy
 from cluster.serving.client.actor_call import submit_scoring
 from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
-from cluster.serving.runtime.resources import (
-    check_fit,
-    list_needs,
-)
-from cluster.serving.runtime.waiting import (
-    StartingWorkers,
-    reporting_wait,
-)
+from cluster.serving.runtime.resources import check_fit, list_needs
+from cluster.serving.runtime.waiting import StartingWorkers, reporting_wait
 from cluster.types import Chat, Score
 
 Weights = Mapping[str, npt.NDArray[Any]]
@@ -179,7 +174,10 @@ class Collector:
         self._client = client
         self._say = say
         needs = list_needs({"num_cpus": config.worker_cpus, "num_gpus": config.worker_gpus})
-        check_fit("each rollout worker", needs, "lower ppo.worker_cpus or ppo.worker_gpus")
+        n_busy = min(config.workers, math.ceil(config.prompts / config.chunk))
+        total = {resource: round(n_busy * amount, 4) for resource, amount in needs.items()}
+        remedy = "lower ppo.workers, ppo.worker_cpus or ppo.worker_gpus"
+        check_fit("the pool of rollout workers", total, remedy)
         actor: Any = ray.remote(RolloutWorker).options(
             num_cpus=config.worker_cpus,
             num_gpus=config.worker_gpus,

@@ -536,7 +536,7 @@ def _open_client(config: PpoRun, app: str | None) -> Iterator[Any]:
         return
     with local_service(
         ClusterConfig(engine=fetch(config.reward)),
-        replica_options={"ray_actor_options": {"num_cpus": 1}},
+        replica_options={"ray_actor_options": {"num_cpus": 0}},  # The workers may need all.
     ) as client:
         yield client
 

@@ -46,14 +46,9 @@ from cluster.serving.runtime.placement import HEAD_RESOURCE, list_nodes
 from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_private import get_http_host_and_port
 from cluster.serving.runtime.ray_session import fetch_serve_status, get_first_line
-from cluster.serving.runtime.resources import (
-    check_deployment_fit,
-)
+from cluster.serving.runtime.resources import check_deployment_fit
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
-from cluster.serving.runtime.waiting import (
-    REPORT_INTERVAL_S,
-    format_wait,
-)
+from cluster.serving.runtime.waiting import REPORT_INTERVAL_S, format_wait
 from cluster.types import ModelInfo
 
 logger = logging.getLogger(__name__)

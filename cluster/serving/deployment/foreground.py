@@ -61,10 +61,7 @@ from cluster.serving.runtime.ray_private import make_metrics_options
 from cluster.serving.runtime.registry import list_services, register_service
 from cluster.serving.runtime.serve_of_jobs import wait_for_serve_of_jobs
 from cluster.serving.runtime.versions import check_packages
-from cluster.serving.runtime.waiting import (
-    STARTING_RAY,
-    reporting_wait,
-)
+from cluster.serving.runtime.waiting import STARTING_RAY, reporting_wait
 
 LOG_FILE = "reward-cluster.log"
 

@@ -28,16 +28,9 @@ from cluster.serving.replica.backends import BackendFactory
 from cluster.serving.runtime.ray_private import list_app_details
 from cluster.serving.runtime.ray_session import leave, start
 from cluster.serving.runtime.ray_watch import raising_on_death
-from cluster.serving.runtime.resources import (
-    check_deployment_fit,
-    count_offered,
-)
+from cluster.serving.runtime.resources import check_deployment_fit, count_offered
 from cluster.serving.runtime.versions import check_packages
-from cluster.serving.runtime.waiting import (
-    STARTING_RAY,
-    STARTING_SERVE,
-    reporting_wait,
-)
+from cluster.serving.runtime.waiting import STARTING_RAY, STARTING_SERVE, reporting_wait
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -95,7 +88,8 @@ def local_service(
 def _share_cores(replica_options: Mapping[str, Any]) -> int:
     """Return the CPUs for each replica. One that reserves none still gets a thread."""
     n_cores = min(count_cores(), int(count_offered("CPU")))
-    n_replicas = replica_options.get("num_replicas") or 1
+    scaling = dict(replica_options.get("autoscaling_config") or {})
+    n_replicas = scaling.get("max_replicas") or replica_options.get("num_replicas") or 1
     return n_cores // n_replicas if isinstance(n_replicas, int) else n_cores
 
 

@@ -24,10 +24,7 @@ from cluster.serving.deployment.serve_config import fix_replica_count, get_block
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.replica.gpu_nodes import GPUS_PER_BATCHER, GpuNodes, list_visible_gpus
 from cluster.serving.runtime import ray_private, ray_session
-from cluster.serving.runtime.waiting import (
-    STARTING_SERVE,
-    reporting_wait,
-)
+from cluster.serving.runtime.waiting import STARTING_SERVE, reporting_wait
 from cluster.serving.status.start_report import describe_replicas
 
 

@@ -49,11 +49,7 @@ from cluster.serving.runtime.job_workplace import store_workplace
 from cluster.serving.runtime.ray_variables import only_for_own_ray
 from cluster.serving.runtime.registry import make_private_dir
 from cluster.serving.runtime.versions import check_packages
-from cluster.serving.runtime.waiting import (
-    STARTING_RAY,
-    STARTING_SERVE,
-    reporting_wait,
-)
+from cluster.serving.runtime.waiting import STARTING_RAY, STARTING_SERVE, reporting_wait
 
 SUBMITTED_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """How `ray job submit` passes the job's `runtime_env` to `ray.init`."""
@@ -105,7 +101,8 @@ def serve_job(
             stack.enter_context(ray_watch.watching(partial(command.abandon, echo=echo)))
             stack.enter_context(limiting_logs(log, ray_logs))
         else:
-            _join(address)
+            with reporting_wait("joining Ray", echo):
+                _join(address)
             stack.enter_context(limiting_logs(log))
         ray_address = ray.get_runtime_context().gcs_address
         job = JobEntry(name, apps, url, ray_address, token_file, socket.gethostname(), command.pid)

@@ -32,11 +32,11 @@ def list_needs(actor_options: Mapping[str, Any]) -> dict[str, float]:
 
 def format_needs(needs: Mapping[str, float]) -> str:
     """Return a text such as "2 CPU and 1 GPU"."""
-    return " and ".join(f"{amount:g} {resource}" for resource, amount in needs.items())
+    return " and ".join(f"{amount:,.15g} {resource}" for resource, amount in needs.items())
 
 
 def check_fit(subject: str, needs: Mapping[str, float], remedy: str) -> None:
-    """Raise ConfigError if this process's private Ray can never hold an actor.
+    """Raise ConfigError if this process's private Ray can never provide `needs`.
 
     Any other cluster passes, because a node may still join it.
     """
@@ -47,8 +47,9 @@ def check_fit(subject: str, needs: Mapping[str, float], remedy: str) -> None:
         offered = max((node["Resources"].get(resource, 0) for node in nodes), default=amount)
         if amount > offered:
             raise ConfigError(
-                f"{subject} reserves {amount:g} {resource}, but Ray offers only {offered:g} on "
-                f"this machine or in this container, so it could never start; {remedy}"
+                f"{subject} reserves {amount:,.15g} {resource}, but Ray offers only "
+                f"{offered:,.15g} on this machine or in this container, so it could never start; "
+                f"{remedy}"
             )
 
 

@@ -17,6 +17,7 @@ FILES = {
 CGROUP_V1_FOLDERS = ("/sys/fs/cgroup/cpu/", "/sys/fs/cgroup/cpuset/")
 real_open = io.open
 real_exists = os.path.exists
+is_pinned = len(os.sched_getaffinity(0)) < os.cpu_count()
 
 
 def simulated_open(file, mode="r", *arguments, **options):
@@ -34,3 +35,5 @@ def simulated_exists(path):
 builtins.open = io.open = simulated_open
 os.path.exists = simulated_exists
 os.cpu_count = lambda: HOST_CORES
+if not is_pinned:
+    os.sched_getaffinity = lambda pid: set(range(HOST_CORES))
