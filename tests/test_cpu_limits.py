@@ -157,7 +157,7 @@ def test_a_local_service_fails_if_no_replica_fits(container):
 @pytest.mark.parametrize(
     ("limit", "counts"),
     [
-        ("0.5", {}),
+        ("0.5", {"ray_actor_options": {"num_cpus": 1}}),
         ("2", {"num_replicas": 2}),
         ("2", {"autoscaling_config": {"min_replicas": 2, "max_replicas": 2}}),
     ],

@@ -77,6 +77,15 @@ def get_session_dir() -> str | None:
     return f"{context.get_temp_dir()}/{context.get_session_name()}"
 
 
+def detects_no_cpu() -> bool:
+    """Return whether a new node would offer no CPU, because Ray rounds a container's limit down."""
+    with ray_patches.optional_patch("count a container's CPUs"):
+        from ray._private.utils import get_num_cpus
+
+        return get_num_cpus(override_docker_cpu_warning=True) == 0
+    return False  # type: ignore[unreachable]
+
+
 def list_dead_processes() -> list[tuple[str, int, Path]]:
     """Return the name, exit status and log of each dead GCS or raylet that this process started."""
     dead = []

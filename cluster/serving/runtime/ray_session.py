@@ -28,6 +28,7 @@ from typing import Any
 import ray
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
+from cluster.cores import count_cores
 from cluster.errors import ConfigError, NotReady
 from cluster.serving.names import APP
 from cluster.serving.runtime import ray_patches, ray_private
@@ -212,6 +213,8 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
     if "RAY_AUTH_MODE" not in os.environ:
         ray_patches.set_auth_mode("token")
     _fit_to_batch_job()
+    if count_cores() == 1 and ray_private.detects_no_cpu():
+        options.setdefault("num_cpus", 1)
     temp_dir = os.environ.get("RAY_TMPDIR", os.environ.get("TMPDIR", "/tmp"))
     try:
         with ray_patches.patch_local_head(not allow_remote), ray_patches.reserve_agent_ports():
