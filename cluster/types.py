@@ -29,6 +29,13 @@ MAX_STEP = 2**53 - 1
 SCORING_VERSION = 8
 """The version of the scoring code. It increases when a release changes the reward of some input
 under the same model and settings. Data that was stored without a scoring version has version 1."""
+OWN_PAD_TAG = ".own-pad"
+"""Ends an adapter's part of a revision if its pad token makes it read a chat at another token than
+its base model's would."""
+OWN_PAD_SCORING_VERSION = 9
+"""The scoring version of those adapters alone. The next `SCORING_VERSION` must exceed it."""
+UNKNOWN_PADDING = -1
+"""The `Encoding.n_padding` from a client whose release does not report it."""
 
 Numerics = Literal["reference", "invariant", "fast"]
 BosPolicy = Literal["tokenizer", "one", "none", "template", "strip", "both"]
@@ -248,6 +255,8 @@ class Encoding(Stored):
             messages, the name of that template; otherwise "". It is copied to the `Score`, but not
             sent to the service.
         adapter: Name of the LoRA adapter to score with, or "" for the base model.
+        n_padding: Number of final pad tokens that were removed. An adapter with another pad token
+            may need one of them.
     """
 
     input_ids: TokenIds
@@ -257,6 +266,7 @@ class Encoding(Stored):
     fingerprint: str = ""
     retemplated: str = ""
     adapter: str = ""
+    n_padding: int = 0
 
     @property
     def n_tokens(self) -> int:
@@ -473,6 +483,7 @@ class EncodedBatch(Stored):
         fingerprints: The distinct encoder fingerprints.
         fingerprint_N: int32 [N], indices into `fingerprints`.
         adapters: The adapter of each sequence. Empty if no sequence names one.
+        n_padding: The `Encoding.n_padding` of each sequence. Empty if `adapters` is.
     """
 
     input_ids_T: TokenIds
@@ -483,6 +494,7 @@ class EncodedBatch(Stored):
     fingerprints: tuple[str, ...]
     fingerprint_N: npt.NDArray[np.int32]
     adapters: tuple[str, ...] = ()
+    n_padding: tuple[int, ...] = ()
 
     @classmethod
     def from_encodings(cls, encodings: Sequence[Encoding]) -> EncodedBatch:
@@ -493,6 +505,7 @@ class EncodedBatch(Stored):
         fingerprint_index = {
             f: i for i, f in enumerate(dict.fromkeys(e.fingerprint for e in encodings))
         }
+        has_adapters = any(e.adapter for e in encodings)
         return cls(
             np.concatenate(ids, dtype=np.int32) if ids else np.zeros(0, np.int32),
             offsets,
@@ -501,7 +514,8 @@ class EncodedBatch(Stored):
             np.array([e.truncated for e in encodings], np.bool_),
             tuple(fingerprint_index),
             np.array([fingerprint_index[e.fingerprint] for e in encodings], np.int32),
-            tuple(e.adapter for e in encodings) if any(e.adapter for e in encodings) else (),
+            tuple(e.adapter for e in encodings) if has_adapters else (),
+            tuple(e.n_padding for e in encodings) if has_adapters else (),
         )
 
     def encodings(self) -> list[Encoding]:
@@ -515,8 +529,9 @@ class EncodedBatch(Stored):
                 truncated,
                 self.fingerprints[f],
                 adapter=adapter,
+                n_padding=n_padding,
             )
-            for start, end, prompt_len, n_bos, truncated, f, adapter in zip(
+            for start, end, prompt_len, n_bos, truncated, f, adapter, n_padding in zip(
                 bounds[:-1],
                 bounds[1:],
                 self.prompt_lens_N.tolist(),
@@ -524,12 +539,18 @@ class EncodedBatch(Stored):
                 self.truncated_N.tolist(),
                 self.fingerprint_N.tolist(),
                 self.adapters or [""] * len(self),
+                self.n_padding or [UNKNOWN_PADDING if self.adapters else 0] * len(self),
                 strict=True,
             )
         ]
 
     def __len__(self) -> int:
         return len(self.prompt_lens_N)
+
+
+def get_scoring_version(revision: str, general: int = SCORING_VERSION) -> int:
+    """Return the scoring version of the model with this revision, where others have `general`."""
+    return max(general, OWN_PAD_SCORING_VERSION) if f"{OWN_PAD_TAG}+" in revision else general
 
 
 def unquantized(revision: str) -> str:

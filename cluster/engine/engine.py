@@ -21,6 +21,7 @@ import torch
 from cluster._moved import moved_names
 from cluster.config import EngineConfig, find_conflicts
 from cluster.config.loader import check_config
+from cluster.data.results import valid_items, with_errors
 from cluster.engine import progress
 from cluster.engine.batch_scorer import FORWARDS_PER_STEP as FORWARDS_PER_STEP
 from cluster.engine.batch_scorer import BatchScorer
@@ -39,6 +40,7 @@ from cluster.engine.checkpoint import (
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.device import check_device, configure_cublas, resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder, PairEncoder
+from cluster.engine.encoding.trained_padding import TrainedPadding, resolve_trained_padding
 from cluster.engine.execution_plan import select_execution_plan
 from cluster.engine.footprint import make_limit_error, require_weights_fit
 from cluster.engine.fp8 import find_fp8_layers
@@ -81,6 +83,7 @@ from cluster.types import (
     Packed,
     PromptCacheStats,
     Score,
+    get_scoring_version,
 )
 
 
@@ -118,6 +121,7 @@ class Engine:
         self._activation_bytes = 0
         self._has_new_lm_head = False
         self._limit: MemoryLimit | None = None
+        self._adapter_padding: TrainedPadding | None = None
 
     def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         """Score each encoding with the adapter that it names, or with the base model.
@@ -148,7 +152,11 @@ class Engine:
 
     def _score_own(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         scorer = self._make_batch_scorer()
-        results = scorer.score(encodings)
+        if self._adapter_padding:
+            converted = [self._adapter_padding.convert(encoding) for encoding in encodings]
+            results = with_errors(converted, scorer.score(valid_items(converted)))
+        else:
+            results = scorer.score(encodings)
         self._longest_scored = scorer.longest_scored
         return results
 
@@ -389,6 +397,9 @@ class Engine:
             )
             if engine is None:
                 raise _build_load_memory_error("it", model.device)
+            if padding := resolve_trained_padding(config, adapter_config):
+                engine._adapter_padding = padding
+                model.trailing_pad_ids = padding.trailing_pad_ids
         except ModelRefused as error:
             raise ModelRefused(f"adapter {name!r}: {error.message}") from error
         source, version = identify_adapter(config, name, self.info.revision)
@@ -539,7 +550,12 @@ class Engine:
             as_loaded = adapter.info.revision.partition("+")[0]
             adapter.info = replace(adapter.info, revision=f"{as_loaded}+{version}")
         revisions = {name: each.info.revision for name, each in self.adapters.items()}
-        self.info = replace(self.info, revision=version, adapters=revisions)
+        self.info = replace(
+            self.info,
+            revision=version,
+            adapters=revisions,
+            scoring_version=get_scoring_version(version),
+        )
 
     @torch.no_grad()
     def measure_label_mass(

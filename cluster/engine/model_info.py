@@ -12,7 +12,7 @@ from cluster.engine.device import compute_dtype, list_device_fallbacks
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.model.merged_linear import NativeLinear
 from cluster.engine.model.model import PackedRewardModel
-from cluster.types import SCORING_VERSION, ModelInfo
+from cluster.types import ModelInfo, get_scoring_version
 
 
 def _describe_hardware(model: PackedRewardModel) -> str:
@@ -41,9 +41,10 @@ def describe_model(
 
     The fields `adapters` and `execution_plan` (the kernels in use) are left empty.
     """
+    revision = compute_revision(config)
     return ModelInfo(
         model=config.model,
-        revision=compute_revision(config),
+        revision=revision,
         architecture=type(model.module).__name__,
         dtype=config.dtype,
         compute_dtype=str(compute_dtype(config, model.device)).removeprefix("torch."),
@@ -56,7 +57,7 @@ def describe_model(
         encoder=encoder.fingerprint,
         forward=model.forward_path,
         not_packed=model.not_packed,
-        scoring_version=SCORING_VERSION,
+        scoring_version=get_scoring_version(revision),
         fallbacks=list_device_fallbacks(config.device),
         head_settings=describe_head_settings(config),
         answer_only=config.answer_only,

@@ -108,6 +108,9 @@ class TransformersReference:
             resolve_model_folder(select_tokenizer_source(config)),
             trust_remote_code=config.trust_remote_code,
         )
+        self._pad_id = self._format.select_pad_id(tokenizer.pad_token_id, tokenizer.eos_token_id)
+        if self._pad_id is None:
+            self._pad_id = getattr(self._model_config.get_text_config(), "pad_token_id", None)
         tokenizer.chat_template = config.chat_template or tokenizer.chat_template
         if self._head and self._head.template:
             tokenizer_template = (
@@ -220,8 +223,9 @@ class TransformersReference:
             )
             if base is not None:
                 _load_adapter(model, config)
-        if not self._format.skips_padding:  # Without a pad token, Transformers pools the last one.
-            model.config.get_text_config().pad_token_id = None
+        # Without a pad token, Transformers pools the last one.
+        pad_id = self._pad_id if self._format.skips_padding else None
+        model.config.get_text_config().pad_token_id = pad_id
         return model.eval()
 
     def _tokenize(self, chat: Chat | ChatWithTools) -> dict[str, list[int]] | NotScored:
@@ -297,7 +301,7 @@ class TransformersReference:
         """Remove trailing padding if the head reads the last non-padding token."""
         if self._is_encoder or not self._format.skips_padding:
             return tuple(ids)
-        pad_id = self._model_config.get_text_config().pad_token_id
+        pad_id = self._pad_id
         return tuple(ids[: max((i + 1 for i, id_ in enumerate(ids) if id_ != pad_id), default=0)])
 
     def _tokenize_head_text(self, text: str | int) -> list[int]:

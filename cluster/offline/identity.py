@@ -12,7 +12,14 @@ from typing import Any, NamedTuple, Self
 
 from cluster.data.results import Scorer
 from cluster.errors import ConfigError, RewardError
-from cluster.types import SCORING_VERSION, Component, Conversation, ModelInfo, Score
+from cluster.types import (
+    SCORING_VERSION,
+    Component,
+    Conversation,
+    ModelInfo,
+    Score,
+    get_scoring_version,
+)
 
 _REMEDY = "deploy the original configuration again, or start a new run with another output path"
 
@@ -62,8 +69,9 @@ class ScorerIdentity:
     @classmethod
     def from_info(cls, info: ModelInfo, adapter: str = "") -> Self:
         """Return the identity of a loaded model, or of one of its adapters."""
-        named = *info.source(adapter), info.numerics, info.scoring_version
-        return cls(*named, info.encoder, info.head_settings)
+        model, revision = info.source(adapter)
+        version = get_scoring_version(revision, info.scoring_version)
+        return cls(model, revision, info.numerics, version, info.encoder, info.head_settings)
 
     def with_components(self, components: Mapping[str, Component]) -> Self:
         """Return this identity with the models of those `components` that it does not have yet."""

@@ -15,6 +15,7 @@ from cluster.data.files.input_files import InputDigest
 from cluster.data.files.jsonl import atomic_writer
 from cluster.engine.checkpoint.revisions import LOCAL_REVISION_PREFIX
 from cluster.errors import ConfigError
+from cluster.types import OWN_PAD_TAG
 
 NAME = "made_from.json"
 """The file name of the manifest, which keeps a run from resuming with different inputs."""
@@ -163,6 +164,16 @@ def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
     )
 
 
+def _is_reread(key: str, stored: Any, now: Any) -> bool:
+    """Return whether the run's adapter is the same, but is now read at its own pad token.
+
+    The run sees that as a new scoring version. A component has no version, so it must not change.
+    """
+    if not key.endswith(".revision") or key.startswith("component_models."):
+        return False
+    return bool(stored == str(now).replace(OWN_PAD_TAG, ""))
+
+
 def finished(folder: Path) -> int:
     """Return the step at which training in `folder` last completed, or 0 if it never did."""
     return int(read_manifest(folder).get(_FINISHED, 0))
@@ -215,9 +226,11 @@ def _find_differences(
         skip_name = str(now.get("revision")).startswith(LOCAL_REVISION_PREFIX)
         for name in sorted((now.keys() & stored.keys()) - ({"model"} if skip_name else set())):
             yield from _find_differences(stored[name], now[name], inside + name)
-    elif (before := _round_trip_json(stored)) != (
-        after := _round_trip_json(now)
-    ) and not _was_unresolved(key, before, after):
+    else:
+        before = _round_trip_json(stored)
+        after = _round_trip_json(now)
+        if before == after or _was_unresolved(key, before, after) or _is_reread(key, before, after):
+            return
         digests = re.fullmatch("[0-9a-f]{16}", str(before)) is not None
         how = (
             "its content differs" if digests else f"{_abbreviate(before)}, now {_abbreviate(after)}"

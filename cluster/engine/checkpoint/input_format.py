@@ -7,14 +7,18 @@ override what is recognized.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
 from cluster.config import EngineConfig
+from cluster.engine.checkpoint.frameworks import (
+    Framework,
+    detect_framework,
+    is_saved_by_trainer,
+    read_swift_arguments,
+)
 from cluster.engine.checkpoint.head_detection import (
-    find_value_head_file,
     has_own_head,
-    is_plain_classifier,
     is_token_classifier,
     resolve_custom_head,
 )
@@ -22,7 +26,7 @@ from cluster.engine.checkpoint.model_files import (
     find_base_model,
     is_encoder,
     read_config_json,
-    read_json_file,
+    select_tokenizer_source,
 )
 from cluster.engine.checkpoint.tensor_names import get_head_layer_name
 from cluster.engine.heads.heads import Head
@@ -38,15 +42,15 @@ Ending = Literal["template", "no-newline", "eos"]
 """How a rendered chat ends. `template` leaves it unchanged, and `no-newline` removes its final
 newlines. `eos` then also appends a space and the EOS token, unless the text ends with that token.
 """
+PadSource = Literal["config", "tokenizer", "tokenizer-or-eos"]
+"""Where the pad token of a model's training is recorded. An adapter has no config.json."""
 
-_OPENRLHF_KEYS = {"value_head_prefix", "normalize_reward"}
 _SWIFT_TEMPLATES_WITHOUT_NEWLINE = ("gemma", "gemma3_text", "gemma3_vision", "gemma3n")
 _SWIFT_3_11_ARGUMENT = "packing_num_proc"
 """An argument that ms-swift saves since 3.11. Version 3 does not save its version number."""
 _HEADS_READ_BY_MASK = ("v_head.summary", "score_head", "regression_head")
 """The heads of TRL, LLaMA-Factory, GRM, Beaver and UltraRM, whose code finds the last token by the
 attention mask."""
-_RUN_MANIFEST = "made_from.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +63,26 @@ class InputFormat:
         skips_padding: Whether the reward is read at the last token that is not the pad token, as in
             Transformers' sequence classifiers. Otherwise it is read at the chat's last token, even
             if that token is also the pad token.
+        pad_source: Where that pad token is found. Adapters that differ only in it can share a base.
     """
 
     bos: BosPolicy = "tokenizer"
     ending: Ending = "template"
     skips_padding: bool = True
+    pad_source: PadSource = field(default="config", compare=False)
+
+    def select_pad_id(self, pad_id: int | None, eos_id: int | None) -> int | None:
+        """Return which of a tokenizer's ids the training padded with, or None if it is unknown."""
+        if self.pad_source == "tokenizer-or-eos" and pad_id is None:
+            return eos_id
+        return None if self.pad_source == "config" else pad_id
+
+
+def find_head_owner(config: EngineConfig, adapter: EngineConfig | None = None) -> EngineConfig:
+    """Return the checkpoint that has the head of `config.model`, or of `adapter` on top of it."""
+    base = find_base_model(config)
+    adapter = adapter or (config if base else None)
+    return adapter if adapter and has_own_head(adapter) else base or config
 
 
 def resolve_input_format(config: EngineConfig, adapter: EngineConfig | None = None) -> InputFormat:
@@ -76,9 +95,8 @@ def resolve_input_format(config: EngineConfig, adapter: EngineConfig | None = No
         ModelRefused: A key in config.json has an invalid value.
     """
     full_model = find_base_model(config) or config
-    adapter = adapter or (None if full_model is config else config)
-    trained = adapter if adapter and has_own_head(adapter) else full_model
-    head = resolve_custom_head(adapter if adapter and trained is adapter else config)
+    trained = find_head_owner(config, adapter)
+    head = resolve_custom_head(trained if trained is adapter else config)
     detected = InputFormat() if is_encoder(config) else _detect(trained, head)
     bos = config.bos
     if bos == "tokenizer":
@@ -86,7 +104,10 @@ def resolve_input_format(config: EngineConfig, adapter: EngineConfig | None = No
     ending = _read_choice(full_model, ENDING_KEY, Ending, detected.ending)
     if head and (head.at or head.closing or head.steps or head.lines):
         ending = "template"  # The head's description says where it is read.
-    return InputFormat(bos, ending, detected.skips_padding and ending != "eos")
+    skips_padding = detected.skips_padding and ending != "eos"
+    if skips_padding and head is None and find_base_model(trained):
+        return InputFormat(bos, ending, pad_source=_find_pad_source(trained))
+    return InputFormat(bos, ending, skips_padding)
 
 
 def resolve_bos_policy(config: EngineConfig) -> BosPolicy:
@@ -102,21 +123,28 @@ def _detect(config: EngineConfig, head: Head | None) -> InputFormat:
         or first_layer.startswith(_HEADS_READ_BY_MASK)
         or (head and (head.tokens or head.closing))
     )
-    if _is_saved_by_train(config):
+    framework = detect_framework(config)
+    if framework is Framework.TRAIN:
         # It inherits the files of its starting model. Any other format is in its config.json.
         return InputFormat(
             "template" if head and head.bos == "both" else "tokenizer", "template", skips_padding
         )
-    arguments = _read_trainer_file(config, "args.json")
-    if "template_backend" in arguments and (
-        arguments.get("task_type") == "seq_cls" or arguments.get("rlhf_type") == "rm"
-    ):
-        return InputFormat("tokenizer", _find_swift_ending(arguments), skips_padding)
-    if is_token_classifier(config) or _has_llama_factory_head(config):
+    if framework is Framework.SWIFT:
+        ending = _find_swift_ending(read_swift_arguments(config))
+        return InputFormat("tokenizer", ending, skips_padding)
+    if framework in (Framework.TOKEN_CLASSIFIER, Framework.LLAMA_FACTORY):
         return InputFormat("template", "template", skips_padding)
-    if _OPENRLHF_KEYS & read_config_json(config).keys():
+    if framework is Framework.OPENRLHF:
         return InputFormat("template", "eos", skips_padding)
     return InputFormat(skips_padding=skips_padding)
+
+
+def _find_pad_source(adapter: EngineConfig) -> PadSource:
+    """Return where the trainer of an adapter with a plain `score` head took its pad token from."""
+    if detect_framework(adapter) is Framework.SWIFT:
+        return "tokenizer-or-eos"
+    has_tokenizer = select_tokenizer_source(adapter) is adapter
+    return "tokenizer" if has_tokenizer and is_saved_by_trainer(adapter) else "config"
 
 
 def _find_swift_ending(arguments: dict[str, Any]) -> Ending:
@@ -129,25 +157,6 @@ def _find_swift_ending(arguments: dict[str, Any]) -> Ending:
         or not {_SWIFT_3_11_ARGUMENT, "swift_version"} & arguments.keys()
     )
     return "no-newline" if omits_newline else "template"
-
-
-def _has_llama_factory_head(config: EngineConfig) -> bool:
-    path = None if is_plain_classifier(config) else find_value_head_file(config)
-    return path is not None and path.stem == "value_head"
-
-
-def _is_saved_by_train(config: EngineConfig) -> bool:
-    """Return whether the model is the result or a checkpoint of `reward-cluster train`."""
-    manifests = (_RUN_MANIFEST, f"../../../{_RUN_MANIFEST}")
-    return any({"start", "pairs"} <= _read_trainer_file(config, name).keys() for name in manifests)
-
-
-def _read_trainer_file(config: EngineConfig, name: str) -> dict[str, Any]:
-    """Return the JSON object in the file `name`, or {}. An unrelated file may have that name."""
-    try:
-        return read_json_file(config, name)
-    except (ModelRefused, OSError):
-        return {}
 
 
 def _read_choice(config: EngineConfig, key: str, choices: Any, default: str) -> Any:

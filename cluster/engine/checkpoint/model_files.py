@@ -22,6 +22,8 @@ from cluster.errors import ConfigError, ModelRefused
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
+OPENRLHF_KEYS = frozenset({"value_head_prefix", "normalize_reward"})
+"""The keys that OpenRLHF adds to config.json."""
 VOCABULARY_FILES = ("tokenizer.json", "tekken.json", "*vocab*", "*.model*", "*.tiktoken", "*.spm")
 
 

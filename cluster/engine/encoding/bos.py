@@ -49,7 +49,7 @@ def plan_bos(tokenizer: Any, policy: BosPolicy) -> BosPlan:
     if policy in ("one", "none"):
         leading = [bos_id] if policy == "one" and bos_id is not None else []
         return BosPlan("leading", [*leading, *(id_ for id_ in prefix if id_ != bos_id)], suffix)
-    text = _render_sample(tokenizer)
+    text = render_sample(tokenizer)
     starts_with_bos = bool(bos) and text.startswith(bos)
     has_one_leading_bos = starts_with_bos and text.count(bos) == 1
     if policy == "tokenizer":
@@ -82,7 +82,7 @@ def _is_fsfairx_tokenizer(tokenizer: Any) -> bool:
     return tokenizer.bos_token == LLAMA3_BOS and "[PAD]" in tokenizer.get_added_vocab()
 
 
-def _render_sample(tokenizer: Any) -> str:
+def render_sample(tokenizer: Any) -> str:
     """Render a sample chat, to see where the chat template writes BOS tokens.
 
     If the template rejects four turns, two are tried. The result is "" if it rejects both chats.

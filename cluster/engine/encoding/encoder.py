@@ -51,6 +51,12 @@ from cluster.engine.encoding.tokenizer import (
     require_matching_vocabulary,
     tokenize_text,
 )
+from cluster.engine.encoding.trained_padding import (
+    ChatEnd,
+    TrainedPadding,
+    make_only_padding_error,
+    resolve_trained_padding,
+)
 from cluster.engine.heads.heads import HEAD_DESCRIPTION_FILE, Head, find_occurrences
 from cluster.engine.packing import count_common_prefix
 from cluster.errors import (
@@ -102,6 +108,7 @@ class ChatEncoder:
     Attributes:
         closing_ids: The ids that follow a response's content in every chat, such as the end-of-turn
             token. If the template writes nothing there, this holds the last id of a sample chat.
+        chat_end: Those ids, with the tokenizer's pad and EOS tokens.
         fingerprint: A hash of everything that determines the ids. Each Encoding carries it, so that
             a replica can detect ids from a different tokenizer, template or settings.
     """
@@ -121,6 +128,7 @@ class ChatEncoder:
         policy: str | None = None,
         has_chosen_template: bool = False,
         answer_only: bool = False,
+        padding: TrainedPadding | None = None,
     ) -> None:
         """Inspect the tokenizer and its chat template.
 
@@ -140,6 +148,7 @@ class ChatEncoder:
             policy: The policy whose text is to be read, as in the `engine.policy` setting.
             has_chosen_template: Whether `engine.chat_template` has replaced the tokenizer's.
             answer_only: Whether to remove the reasoning, as in the `engine.answer_only` setting.
+            padding: The pad token of an adapter's training, which takes precedence over `pad_id`.
 
         Raises:
             ModelRefused: Chats cannot be encoded with this tokenizer.
@@ -155,11 +164,12 @@ class ChatEncoder:
         self.max_tokens = max_tokens
         self._tokenizer = tokenizer
         self._truncate = truncate
-        self._pad_id = pad_id
+        self._padding = padding
+        self._pad_id = padding.pad_id if padding else pad_id
         self._skips_padding = skips_padding
         bos_policy = head.bos if head and bos == "tokenizer" else bos
         self._bos_plan = plan_bos(tokenizer, bos_policy)
-        text_ending = TextEnding.build(tokenizer, ending, pad_id)
+        text_ending = TextEnding.build(tokenizer, ending, self._pad_id)
         self._caller_text_ending = text_ending if retemplate != "never" else None
         self._template: ChatTemplate
         if head and head.lines:
@@ -188,9 +198,10 @@ class ChatEncoder:
         )
         self._special_ids = [i for i, t in tokenizer.added_tokens_decoder.items() if t.special]
         self.closing_ids = self._find_closing_ids()
-        self._n_closing_pads = (
-            len(self.closing_ids) - 1 - find_last_non_padding(self.closing_ids, pad_id)
+        self.chat_end = ChatEnd(
+            tuple(self.closing_ids), tokenizer.pad_token_id, tokenizer.eos_token_id
         )
+        self._n_closing_pads = self.chat_end.count_skipped(self._pad_id)
         self._warned_about_last_role = False
         self._length_limit = LengthLimit(max_tokens)
         self.fingerprint = ""
@@ -277,6 +288,7 @@ class ChatEncoder:
             config.policy,
             bool(config.chat_template),
             config.answer_only,
+            resolve_trained_padding(config),
         )
 
     @property
@@ -535,7 +547,10 @@ class ChatEncoder:
                     f"fill max_tokens ({self.max_tokens}); increase max_tokens"
                 ).blame_sample(False)
             ids = np.concatenate([ids[:n_bos], ids[n_bos + n_dropped :]])
-        if padded or self._skips_padding:
+        n_padded = len(ids)
+        if self._padding:
+            ids = self._padding.trim(ids)
+        elif padded or self._skips_padding:
             end = find_last_non_padding(ids, self._pad_id) + 1
             if end and not self._skips_padding:
                 end += self._n_closing_pads
@@ -547,14 +562,12 @@ class ChatEncoder:
             split = self._template.prompt_len(ids)
         else:
             split = prompt_len - n_dropped if n_bos < prompt_len - n_dropped < len(ids) else 0
-        return Encoding(ids, split, n_bos, bool(n_dropped), self.fingerprint)
+        n_padding = n_padded - len(ids)
+        return Encoding(ids, split, n_bos, bool(n_dropped), self.fingerprint, n_padding=n_padding)
 
     def _check_ids(self, ids: TokenIds) -> InvalidInput | None:
         if not len(ids):
-            return InvalidInput(
-                f"the conversation contains only padding tokens (id {self._pad_id}), so there is "
-                "nothing to score; send a prompt and a response"
-            )
+            return make_only_padding_error(self._pad_id)
         if self._reference_end and not len(find_occurrences(ids[:-1], self._reference_end)):
             return IncompleteInput(
                 "this model compares the response with a reference, and the input has none; use it "

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from cluster.config import EngineConfig
-from cluster.data.results import valid_items
+from cluster.data.results import valid_items, with_errors
 from cluster.engine import progress
 from cluster.engine.checkpoint import (
     LOCAL_REVISION_PREFIX,
@@ -29,6 +29,7 @@ from cluster.engine.checkpoint import (
 from cluster.engine.checkpoint.formats import get_quantization_method
 from cluster.engine.device import compute_dtype, require_device, resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.encoding.trained_padding import resolve_trained_padding
 from cluster.engine.loading.memory import read_free_bytes
 from cluster.engine.vllm.adapters import check_adapter, copy_adapter
 from cluster.engine.vllm.checks import (
@@ -47,7 +48,15 @@ from cluster.errors import (
     RewardError,
     UnknownAdapter,
 )
-from cluster.types import SCORING_VERSION, Encoding, ModelInfo, Packed, PromptCacheStats, Score
+from cluster.types import (
+    SCORING_VERSION,
+    Encoding,
+    ModelInfo,
+    Packed,
+    PromptCacheStats,
+    Score,
+    get_scoring_version,
+)
 
 MAX_CPU_CACHE_BYTES = 4 * 2**30
 """The largest default KV cache on a CPU, where vLLM's own default takes nearly all memory."""
@@ -126,6 +135,10 @@ class VllmBackend:
         require_device(config.device)
         self._config, self.shapes = prepare(config)
         self._loaded_revisions = self._read_revisions()
+        self._paddings = {
+            name: resolve_trained_padding(self._config, adapter)
+            for name, adapter in build_adapter_configs(self._config).items()
+        }
         self._adapter_copies = TemporaryDirectory(prefix="reward-cluster-adapters-")
         self.prompt_stats = PromptCacheStats()
         encoder = ChatEncoder.load(self._config)
@@ -209,6 +222,14 @@ class VllmBackend:
         Raises:
             DeviceLost: vLLM failed, and this backend cannot be used again.
         """
+        converted = [
+            padding.convert(each) if (padding := self._paddings.get(each.adapter)) else each
+            for each in encodings
+        ]
+        results = with_errors(converted, self._score_converted(valid_items(converted)))
+        return [r.at(i) if isinstance(r, RewardError) else r for i, r in enumerate(results)]
+
+    def _score_converted(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         started = time.perf_counter()
         rewards: dict[int, float] = {}
         # vLLM returned wrong rewards for the base model in a batch that also had adapters.
@@ -259,7 +280,7 @@ class VllmBackend:
             revision=revision,
             numerics="fast",
             retemplated=encoding.retemplated,
-            scoring_version=SCORING_VERSION,
+            scoring_version=get_scoring_version(revision),
             encoder=self.info.encoder,
         )
 

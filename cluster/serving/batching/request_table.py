@@ -303,5 +303,7 @@ def compute_sequence_key(encoding: Encoding) -> SequenceKey:
     """
     digest = hashlib.blake2b(encoding.input_ids.tobytes(), digest_size=16)
     digest.update(encoding.prompt_len.to_bytes(4, "little"))
+    if encoding.adapter:  # It may read a pad token that the base model's encoder has removed.
+        digest.update(encoding.n_padding.to_bytes(4, "little", signed=True))
     digest.update(f"{encoding.fingerprint}\0{encoding.adapter}".encode(errors="surrogatepass"))
     return digest.digest()

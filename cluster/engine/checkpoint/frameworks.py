@@ -1,0 +1,103 @@
+"""Recognition of the training framework that saved a checkpoint. Nothing is unpickled."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from enum import StrEnum
+from typing import Any
+
+from cluster.config import EngineConfig
+from cluster.engine.checkpoint.head_detection import (
+    find_value_head_file,
+    is_plain_classifier,
+    is_token_classifier,
+)
+from cluster.engine.checkpoint.model_files import (
+    OPENRLHF_KEYS,
+    find_file,
+    read_config_json,
+    read_json_file,
+    resolve_snapshot,
+)
+from cluster.errors import ModelRefused
+
+_RUN_MANIFEST = "made_from.json"
+_TRAINER_FILES = ("trainer_state.json", "training_args.bin")
+_MODEL_CARD = "README.md"
+_TRAINER_TAG = re.compile(r"^\s*- (trl|generated_from_trainer)$", re.MULTILINE)
+
+
+class Framework(StrEnum):
+    """A framework that has an input format of its own."""
+
+    TRAIN = "reward-cluster train"
+    SWIFT = "ms-swift"
+    TOKEN_CLASSIFIER = "verl or LLaMA-Factory's v1 trainer"
+    LLAMA_FACTORY = "LLaMA-Factory"
+    OPENRLHF = "OpenRLHF"
+
+
+def detect_framework(config: EngineConfig) -> Framework | None:
+    """Return the framework that saved `config.model`, or None for any other."""
+    if _is_saved_by_train(config):  # It inherits the files of its starting model.
+        return Framework.TRAIN
+    if read_swift_arguments(config):
+        return Framework.SWIFT
+    if is_token_classifier(config):
+        return Framework.TOKEN_CLASSIFIER
+    if _has_llama_factory_head(config):
+        return Framework.LLAMA_FACTORY
+    if OPENRLHF_KEYS & read_config_json(config).keys():
+        return Framework.OPENRLHF
+    return None
+
+
+def read_swift_arguments(config: EngineConfig) -> dict[str, Any]:
+    """Return the arguments with which ms-swift trained this reward model, or {} if it did not."""
+    arguments = _read_trainer_file(config, "args.json")
+    trains_head = arguments.get("task_type") == "seq_cls" or arguments.get("rlhf_type") == "rm"
+    return arguments if trains_head and "template_backend" in arguments else {}
+
+
+def is_saved_by_trainer(config: EngineConfig) -> bool:
+    """Return whether the files show TRL or Transformers' `Trainer`, on which TRL builds."""
+    if any(_has_file(config, name) for name in _TRAINER_FILES):
+        return True
+    card = _has_file(config, _MODEL_CARD) and find_file(config, _MODEL_CARD)
+    text = card.read_text("utf-8", errors="replace") if card else ""
+    metadata = text.partition("\n---")[0] if text.startswith("---") else ""
+    return _TRAINER_TAG.search(metadata) is not None
+
+
+def _has_file(config: EngineConfig, name: str) -> bool:
+    """Return whether the model has a file. A Hub model's is cached, for the same answer offline."""
+    from huggingface_hub import hf_hub_download
+
+    if find_file(config, name):
+        return True
+    snapshot = resolve_snapshot(config)
+    if snapshot is None or name not in snapshot.sizes:
+        return False
+    with suppress(Exception):  # The model loads without it, and the cache may be read-only.
+        hf_hub_download(snapshot.model, name, revision=snapshot.commit)
+    return True
+
+
+def _has_llama_factory_head(config: EngineConfig) -> bool:
+    path = None if is_plain_classifier(config) else find_value_head_file(config)
+    return path is not None and path.stem == "value_head"
+
+
+def _is_saved_by_train(config: EngineConfig) -> bool:
+    """Return whether the model is the result or a checkpoint of `reward-cluster train`."""
+    manifests = (_RUN_MANIFEST, f"../../../{_RUN_MANIFEST}")
+    return any({"start", "pairs"} <= _read_trainer_file(config, name).keys() for name in manifests)
+
+
+def _read_trainer_file(config: EngineConfig, name: str) -> dict[str, Any]:
+    """Return the JSON object in the file `name`, or {}. An unrelated file may have that name."""
+    try:
+        return read_json_file(config, name)
+    except (ModelRefused, OSError):
+        return {}
