@@ -18,6 +18,7 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.engine.checkpoint import load_config, resolve_input_format
+from cluster.engine.checkpoint.adapter_embeddings import find_saved_embeddings
 from cluster.engine.checkpoint.formats import request_dequantization
 from cluster.engine.checkpoint.head_detection import is_token_classifier, resolve_custom_head
 from cluster.engine.checkpoint.model_files import (
@@ -331,6 +332,8 @@ def _load_adapter(model: Any, config: EngineConfig) -> None:
     """Load an adapter. PEFT loads its head, which older versions of Transformers skip."""
     from peft import load_peft_weights, set_peft_model_state_dict
 
+    if embeddings := find_saved_embeddings(config):
+        model.resize_token_embeddings(embeddings.n_tokens, mean_resizing=False)
     with open_peft_folder(config) as folder:
         model.load_adapter(str(folder))
         saved = load_peft_weights(str(folder), device="cpu")

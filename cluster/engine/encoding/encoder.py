@@ -27,9 +27,14 @@ from cluster.data.judge_input import JudgeInput
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.engine.checkpoint import load_config, resolve_bos_policy, resolve_max_tokens
+from cluster.engine.checkpoint.adapter_embeddings import find_saved_embeddings
 from cluster.engine.checkpoint.head_detection import has_own_head, resolve_custom_head
 from cluster.engine.checkpoint.input_format import Ending, InputFormat, resolve_input_format
-from cluster.engine.checkpoint.model_files import is_encoder, select_tokenizer_source
+from cluster.engine.checkpoint.model_files import (
+    find_base_model,
+    is_encoder,
+    select_tokenizer_source,
+)
 from cluster.engine.encoding.bos import BosPlan, plan_bos
 from cluster.engine.encoding.ending import EndedTemplate, TextEnding
 from cluster.engine.encoding.inputs import Inputs
@@ -242,6 +247,7 @@ class ChatEncoder:
             # Trainers often set a pad token, which does not affect a chat's ids.
             tokenizer.pad_token = self._tokenizer.pad_token
             text_config = load_config(config).get_text_config()
+            require_matching_vocabulary(tokenizer, text_config.vocab_size, is_adapter=True)
             differs = (
                 self._from_tokenizer(tokenizer, text_config, config).fingerprint != self.fingerprint
             )
@@ -272,11 +278,13 @@ class ChatEncoder:
         input_format: InputFormat | None = None,
     ) -> ChatEncoder:
         """Build an encoder from a tokenizer and the text part of the model's config."""
-        require_matching_vocabulary(tokenizer, text_config.vocab_size)
+        saved = find_saved_embeddings(config)
+        vocab_size = saved.n_tokens if saved else text_config.vocab_size
+        require_matching_vocabulary(tokenizer, vocab_size, bool(find_base_model(config)))
         input_format = input_format or resolve_input_format(config)
         return cls(
             tokenizer,
-            text_config.vocab_size,
+            vocab_size,
             resolve_max_tokens(text_config, config.max_tokens),
             input_format.bos,
             config.truncate,

@@ -174,15 +174,24 @@ def insert_tokenizer_template(tokenizer_template: Any, template: str) -> Any:
     )
 
 
-def require_matching_vocabulary(tokenizer: Any, vocab_size: int) -> None:
+def require_matching_vocabulary(tokenizer: Any, vocab_size: int, is_adapter: bool = False) -> None:
     """Raise ModelRefused if the tokenizer has ids for which the model has no embedding."""
     largest = max(tokenizer.get_vocab().values())
-    if largest >= vocab_size:
-        raise ModelRefused(
-            f"the tokenizer has token ids up to {largest}, but the model's vocabulary size is "
-            f"{vocab_size}; use the tokenizer that the model was trained with, or call "
-            "model.resize_token_embeddings(len(tokenizer)) and train again"
-        )
+    if largest < vocab_size:
+        return
+    remedy = (
+        "the adapter lacks the embeddings of its added tokens. Save it with PEFT's "
+        "save_embedding_layers=True, or train with resize_vocab in LLaMA-Factory. If it added only "
+        "a pad token, you can instead merge it: AutoPeftModelForSequenceClassification"
+        ".from_pretrained(FOLDER, num_labels=1).merge_and_unload(), saved with its tokenizer"
+        if is_adapter
+        else "use the tokenizer that the model was trained with, or call "
+        "model.resize_token_embeddings(len(tokenizer)) and train again"
+    )
+    raise ModelRefused(
+        f"the tokenizer has token ids up to {largest}, but the model's vocabulary size is "
+        f"{vocab_size}; {remedy}"
+    )
 
 
 def find_last_non_padding(ids: Sequence[int] | TokenIds, pad_id: int | None) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,16 +18,19 @@ from typing import Any
 from safetensors.torch import save_file
 
 from cluster.config import EngineConfig
+from cluster.engine.checkpoint.adapter_embeddings import find_saved_embeddings
 from cluster.engine.checkpoint.model_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
     find_adapter_weights,
     format_names,
     has_bundled_adapter,
+    read_json_file,
     resolve_model_folder,
 )
 from cluster.engine.checkpoint.tensor_files import read_shapes, read_tensors
 from cluster.engine.checkpoint.tensor_names import normalize_adapter_tensor_name
+from cluster.engine.heads.heads import LANGUAGE_HEADS
 from cluster.errors import ModelRefused
 
 SHAPES_MESSAGE = (
@@ -56,12 +59,38 @@ def hide_bundled_adapter(config: EngineConfig) -> Iterator[Path]:
         yield Path(folder)
 
 
-def add_adapter(module: Any, config: EngineConfig) -> None:
+def add_adapter_with_embeddings(module: Any, config: EngineConfig) -> None:
+    """Like `add_adapter`, for a base that is not shared, whose embeddings may be replaced."""
+    saved = find_saved_embeddings(config)
+    if saved is None:
+        add_adapter(module, config)
+        return
+    rows_name = saved.name.replace("base_layer.weight", "trainable_tokens_delta")
+    tensors = read_tensors(find_adapter_weights(config), {saved.name, rows_name}.__contains__)
+    embeddings = module.resize_token_embeddings(saved.n_tokens, mean_resizing=False)
+    table_VD = tensors[saved.name].to(embeddings.weight, copy=True)
+    if table_VD.shape != embeddings.weight.shape:
+        raise ModelRefused(f"cannot load the adapter {config.model!r}: {SHAPES_MESSAGE}")
+    embeddings.weight.data = table_VD
+    unused = [f"{name}.weight" for name in LANGUAGE_HEADS]
+    add_adapter(module, config, [*map(normalize_adapter_tensor_name, tensors), *unused])
+    if len(tensors) > 1:  # PEFT's layer would copy the table with these rows in every forward pass.
+        embeddings.weight.data[_read_trained_tokens(config)] = tensors[rows_name].to(table_VD)
+        module.set_input_embeddings(embeddings)
+
+
+def _read_trained_tokens(config: EngineConfig) -> list[int]:
+    ids = read_json_file(config, ADAPTER_CONFIG)["trainable_token_indices"]
+    return list(next(iter(ids.values())) if isinstance(ids, dict) else ids)
+
+
+def add_adapter(module: Any, config: EngineConfig, handled: Collection[str] = ()) -> None:
     """Load the LoRA matrices and the head of the adapter `config.model` into `module`.
 
     Args:
         module: The adapter's base model, which is modified in place.
         config: The engine settings, whose `model` is the adapter's folder or Hub name.
+        handled: The names of saved tensors that the caller takes care of.
 
     Raises:
         ModelRefused: The adapter is unreadable, unsupported, or does not match the base model.
@@ -81,7 +110,7 @@ def add_adapter(module: Any, config: EngineConfig) -> None:
         for name, _ in module.named_parameters()
         if re.search(r"\.(lora_\w+|modules_to_save)\.", name)
     }
-    if mismatched := sorted(added ^ saved):
+    if mismatched := sorted((added ^ saved).difference(handled)):
         raise ModelRefused(
             f"the adapter {config.model!r} does not match its base model, or is of an unsupported "
             f"kind such as DoRA (missing or unexpected tensors: {format_names(mismatched)}). Merge "

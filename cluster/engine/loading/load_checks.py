@@ -13,6 +13,7 @@ from typing import Any
 
 from cluster.config import EngineConfig
 from cluster.engine.checkpoint import NO_HEAD_MESSAGE, load_config
+from cluster.engine.checkpoint.adapter_embeddings import find_saved_embeddings
 from cluster.engine.checkpoint.formats import get_quantization_method, require_supported
 from cluster.engine.checkpoint.head_detection import has_own_head, is_headless
 from cluster.engine.checkpoint.model_files import (
@@ -64,6 +65,12 @@ def require_compatible_adapter(config: EngineConfig, base: EngineConfig) -> None
             "it; set its base model as engine.model, and list all adapters in engine.adapters"
         )
     require_unchanged_base(config)
+    saved = find_saved_embeddings(config)
+    if saved and saved.n_tokens != load_config(base).get_text_config().vocab_size:
+        raise ModelRefused(
+            f"the adapter {config.model!r} has resized the embeddings to {saved.n_tokens} tokens, "
+            "so it cannot share its base model; serve it in a separate service, as its engine.model"
+        )
     if is_headless(base) and not has_own_head(config):
         raise ModelRefused(NO_HEAD_MESSAGE.format(config.model))
 

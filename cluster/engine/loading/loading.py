@@ -29,6 +29,7 @@ from cluster.engine.checkpoint.tensor_names import build_key_mapping, is_internl
 from cluster.engine.fp8 import find_quantizable_paths
 from cluster.engine.loading.adapter_loading import (
     add_adapter,
+    add_adapter_with_embeddings,
     hide_bundled_adapter,
     silence_loading_logs,
 )
@@ -105,7 +106,7 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
     else:
         require_exact_tensors(full_model.model, report, module, head)
     if base is not None or has_bundled_adapter(config):
-        add_adapter(module, config)
+        add_adapter_with_embeddings(module, config)
     if head is not None:
         module.score = load_head(head, module, config).to(device)
     return module
