@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 
 from cluster.config import EngineConfig, find_conflicts
 from cluster.data.files.hub_status import hub_problem
@@ -24,7 +24,9 @@ from cluster.engine.checkpoint import (
 )
 from cluster.engine.checkpoint.formats import VLLM_BATCHES, is_hybrid
 from cluster.engine.device import resolve_device
+from cluster.engine.encoding.ambiguities import list_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.encoding.preview import preview_input
 from cluster.engine.footprint import estimate_footprint_gib, require_weights_fit
 from cluster.engine.loading.load_checks import require_compatible_adapter, require_loadable
 from cluster.engine.loading.loading import check_tensors
@@ -54,7 +56,11 @@ def model_checks(config: EngineConfig) -> Iterator[Check]:
     if is_hybrid(load_config(config)) and resolve_custom_head(config) is None:
         found = f"the engine scores this hybrid model one chat at a time; {VLLM_BATCHES}"
         yield Check("batching", "note", found)
-    yield run_check("tokenizer and template", lambda: _describe_encoding(config))
+    load_encoder = cache(partial(ChatEncoder.load, config))
+    check = run_check("tokenizer and template", lambda: _describe_encoding(load_encoder()))
+    yield check
+    if check.state == "ok" and not is_headless(config):
+        yield from _check_input(load_encoder(), config)
     if not list_weight_files(config):
         yield Check(
             "weights", "note", "not on this machine; they will be downloaded at the first load"
@@ -68,7 +74,22 @@ def model_checks(config: EngineConfig) -> Iterator[Check]:
         return
     yield _check_memory(config)
     for name, adapter in build_adapter_configs(config).items():
-        yield run_check(f"adapter {name}", partial(_describe_adapter, adapter, config))
+        check = run_check(f"adapter {name}", partial(_describe_adapter, adapter, config))
+        yield check
+        if check.state == "ok":
+            yield from _check_input(load_encoder(), config, adapter, f"{name}: ")
+
+
+def _check_input(
+    encoder: ChatEncoder,
+    config: EngineConfig,
+    adapter: EngineConfig | None = None,
+    prefix: str = "",
+) -> Iterator[Check]:
+    for title, text in preview_input(encoder, config, adapter).items():
+        yield Check(prefix + title, "ok", text)
+    for ambiguity in list_ambiguities(encoder, config, adapter):
+        yield Check(f"{prefix}training format", "note", ambiguity)
 
 
 def _describe_adapter(adapter: EngineConfig, config: EngineConfig) -> str:
@@ -103,8 +124,7 @@ def _describe_architecture(config: EngineConfig) -> str:
     )
 
 
-def _describe_encoding(config: EngineConfig) -> str:
-    encoder = ChatEncoder.load(config)
+def _describe_encoding(encoder: ChatEncoder) -> str:
     encoding = encoder.encode(TEST_CHAT)
     return (
         f"a two-word test chat has {encoding.n_tokens} tokens, including {encoding.n_bos} BOS; "

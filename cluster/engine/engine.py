@@ -39,6 +39,7 @@ from cluster.engine.checkpoint import (
 )
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.device import check_device, configure_cublas, resolve_device
+from cluster.engine.encoding.ambiguities import warn_about_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder, PairEncoder
 from cluster.engine.encoding.trained_padding import TrainedPadding, resolve_trained_padding
 from cluster.engine.execution_plan import select_execution_plan
@@ -264,6 +265,7 @@ class Engine:
         download(config)
         configure_cublas(config)
         encoder = ChatEncoder.load(config)
+        warn_about_ambiguities(encoder, config)
         memory = plan_memory(config)
         progress.log.info("Loading %s. Memory estimate: %s.", config.model, memory)
         model: PackedRewardModel
@@ -387,6 +389,7 @@ class Engine:
             _, before = identify_adapter(config, name, self.info.revision)
             model = self.model.with_adapter(adapter_config, config)
             self.encoder.require_same_encoding(adapter_config, config)
+            warn_about_ambiguities(self.encoder, config, adapter_config)
             if self._has_new_lm_head and get_token_rows(model) and has_own_head(adapter_config):
                 raise ModelRefused(
                     "it reads the LM head from the checkpoint, but `update_weights` has replaced "

@@ -28,7 +28,7 @@ import gc
 import logging
 import math
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from itertools import combinations
 from statistics import fmean
@@ -42,7 +42,9 @@ from cluster.engine.checkpoint import resolve_bos_policy, resolve_input_format, 
 from cluster.engine.checkpoint.head_detection import resolve_custom_head
 from cluster.engine.checkpoint.model_files import download, pin
 from cluster.engine.device import resolve_device
+from cluster.engine.encoding.ambiguities import list_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.encoding.preview import preview_input
 from cluster.engine.heads.heads import Head
 from cluster.engine.loading.load_checks import require_loadable
 from cluster.engine.loading.loading import check_tensors
@@ -161,6 +163,9 @@ class VerifyReport(Stored):
         recipes: Sentences that state how the reference tokenized the chats, and how much other
             published ways of tokenizing would change the rewards. For a known model, the last one
             compares its rewards with published scores.
+        preview: Lines with the training framework, a rendered chat and the token of its reward.
+        warnings: What the model's files leave open about its training. The comparison cannot
+            decide these, because both sides read the files in the same way.
     """
 
     info: ModelInfo
@@ -171,6 +176,8 @@ class VerifyReport(Stored):
     no_float32: str = ""
     quantized: QuantizationCost | None = None
     recipes: tuple[str, ...] = ()
+    preview: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def ulp(self) -> float:
@@ -238,7 +245,8 @@ class VerifyReport(Stored):
     @property
     def findings(self) -> list[str]:
         """The lines of the printed report: differences, tokenization and the forward pass used."""
-        lines = [self.summary, *self.recipes]
+        lines = [self.summary, *self.recipes, *self.preview]
+        lines += [f"WARNING: {warning}" for warning in self.warnings]
         if self.float32 is not None:
             lines.append(f"in float32: {self.float32.summary}")
         if self.rounding is not None:
@@ -331,14 +339,16 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
 def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
     """Score the test chats with plain Transformers, then with the engine, and report on both."""
     chats = [(name, _mark_steps(chat, resolve_custom_head(config))) for name, chat in CHATS]
-    expected, recipes = _run_reference(config, [chat for _, chat in chats], other_recipes)
+    encoder = ChatEncoder.load(config)
+    expected, recipes = _run_reference(config, encoder, [chat for _, chat in chats], other_recipes)
     gc.collect()  # The reference's weights must be gone before the engine loads its own.
     pairs = [
         (name, chat, result)
         for (name, chat), result in zip(chats, expected, strict=True)
         if isinstance(result, PipelineReward)
     ]
-    scorer = OfflineScorer.load(config)
+    with _hide_warnings(list_ambiguities.__module__):  # The report has them.
+        scorer = OfflineScorer.load(config)
     with _hide_encoder_warnings():
         encodings = scorer.encode([chat for _, chat, _ in pairs])
     if other_recipes and (sentence := compare_with_published(config, scorer)):
@@ -355,11 +365,18 @@ def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
     )
     # A decoder's activation is computed in float64, so it is not bitwise equal to torch's.
     bound = get_bound_ulp(scorer.info) or (0.0 if config.activation == "none" else 4.0)
-    return VerifyReport(scorer.info, rows, skipped, bound, recipes=recipes)
+    preview = tuple(f"{title}: {text}" for title, text in preview_input(encoder, config).items())
+    warnings = tuple(list_ambiguities(encoder, config))
+    return VerifyReport(
+        scorer.info, rows, skipped, bound, recipes=recipes, preview=preview, warnings=warnings
+    )
 
 
 def _run_reference(
-    config: EngineConfig, chats: Sequence[Chat | ChatWithTools], other_recipes: bool
+    config: EngineConfig,
+    encoder: ChatEncoder,
+    chats: Sequence[Chat | ChatWithTools],
+    other_recipes: bool,
 ) -> tuple[list[PipelineReward | NotScored], tuple[str, ...]]:
     """Score `chats` with plain Transformers, to get the rewards that the engine must match.
 
@@ -370,7 +387,6 @@ def _run_reference(
         The result for each chat, and sentences for the report: which recipe was used and, if
         `other_recipes` is set, how much the other recipes would change the rewards.
     """
-    encoder = ChatEncoder.load(config)
     with _hide_encoder_warnings():
         engine_ids = [
             tuple(encoding.input_ids.tolist()) if isinstance(encoding, Encoding) else None
@@ -410,10 +426,14 @@ def _run_reference(
     return expected, tuple(notes)
 
 
-@contextmanager
-def _hide_encoder_warnings() -> Iterator[None]:
+def _hide_encoder_warnings() -> AbstractContextManager[None]:
     """Hide advice to callers, since the test chats are unusual on purpose."""
-    log = logging.getLogger(ChatEncoder.__module__)
+    return _hide_warnings(ChatEncoder.__module__)
+
+
+@contextmanager
+def _hide_warnings(module: str) -> Iterator[None]:
+    log = logging.getLogger(module)
     level = log.level
     log.setLevel(logging.ERROR)
     try:

@@ -35,7 +35,7 @@ from cluster.engine.checkpoint.model_files import (
     is_encoder,
     select_tokenizer_source,
 )
-from cluster.engine.encoding.bos import BosPlan, plan_bos
+from cluster.engine.encoding.bos import BosPlan, plan_bos, render_sample
 from cluster.engine.encoding.ending import EndedTemplate, TextEnding
 from cluster.engine.encoding.inputs import Inputs
 from cluster.engine.encoding.judge_inputs import LengthLimit, mark_shared_prefixes, place_labels
@@ -308,6 +308,12 @@ class ChatEncoder:
         return np.array([self._pad_id] * self._n_closing_pads * self._skips_padding, np.int32)
 
     @property
+    def adds_bos(self) -> bool:
+        """Whether chats get a BOS token although the chat template writes none."""
+        is_added = self._bos_id in self._bos_plan.prefix
+        return is_added and self._tokenizer.bos_token not in self.render_sample()
+
+    @property
     def converter(self) -> Converter | None:
         """The converter that reads this model's samples, or None with `retemplate: never`."""
         return self._inputs.converter
@@ -397,9 +403,13 @@ class ChatEncoder:
         """Return the ids of `text` as the tokenizer gives them by default, often with a BOS."""
         return list(self._tokenizer(text)["input_ids"])
 
-    def decode_text(self, ids: Sequence[int]) -> str:
-        """Return the text of `ids` without special tokens."""
-        return str(self._tokenizer.decode(ids, skip_special_tokens=True))
+    def render_sample(self) -> str:
+        """Return the template's text for a chat without a system message."""
+        return render_sample(self._tokenizer)
+
+    def decode_text(self, ids: Sequence[int], keep_special: bool = False) -> str:
+        """Return the text of `ids`, by default without special tokens."""
+        return str(self._tokenizer.decode(ids, skip_special_tokens=not keep_special))
 
     def decode_tokens(self, ids: Sequence[int]) -> list[str]:
         """Return the text of each id, including special tokens."""
