@@ -23,6 +23,7 @@ from cluster.engine.checkpoint.model_files import (
     is_encoder,
     list_weight_files,
     read_config_json,
+    reject_run_folder,
     reject_unreachable,
     require_base,
     resolve_model_folder,
@@ -62,6 +63,7 @@ def load_config(config: EngineConfig) -> Any:
     from transformers import AutoConfig, LlamaConfig
 
     reject_unreachable(config)
+    reject_run_folder(config)
     base = find_base_model(config)
     full_model = base or config
     if base is not None:

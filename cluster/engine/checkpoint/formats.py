@@ -30,8 +30,11 @@ RECURRENT_LAYERS = frozenset({"linear_attention", "mamba", "conv", "hybrid"})
 VLLM_BATCHES = "`replica.backend: vllm` batches most hybrid models (see 'vLLM backend' in the docs)"
 
 
-def require_supported(model: str, model_config: Any) -> None:
-    """Raise ModelRefused for an architecture or a quantization method that is not supported."""
+def require_supported(model: str, model_config: Any, base: str | None = None) -> None:
+    """Raise ModelRefused for an architecture or a quantization method that is not supported.
+
+    If `model` is an adapter, `base` names the model that `model_config` belongs to.
+    """
     from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING
 
     model_type = model_config.model_type
@@ -49,6 +52,13 @@ def require_supported(model: str, model_config: Any) -> None:
         )
     method = get_quantization_method(model_config)
     if method and method not in DEQUANTIZED_METHODS:
+        if base:
+            raise ModelRefused(
+                f"cannot load the adapter {model!r}: its base model {base!r} is quantized with "
+                f"{method}, which is not supported. Set base_model_name_or_path in its "
+                "adapter_config.json to the unquantized model. The rewards then differ from "
+                "those of training by the quantization error"
+            )
         vllm = ", or serve it with `replica.backend: vllm`" if method in VLLM_METHODS else ""
         raise ModelRefused(
             f"cannot load {model!r} ({method}): this quantization method is not supported. Use an "

@@ -17,7 +17,7 @@ from cluster.config import BUILT_IN_MODELS as BUILT_IN_MODELS
 from cluster.config import EngineConfig, split_revision
 from cluster.engine.checkpoint import hub
 from cluster.engine.checkpoint.formats import ENCODER_TYPES
-from cluster.engine.checkpoint.tensor_files import list_weight_names
+from cluster.engine.checkpoint.tensor_files import list_weight_names, read_shapes
 from cluster.errors import ConfigError, ModelRefused
 
 ADAPTER_CONFIG = "adapter_config.json"
@@ -25,6 +25,8 @@ ADAPTER_WEIGHTS = "adapter_model.safetensors"
 OPENRLHF_KEYS = frozenset({"value_head_prefix", "normalize_reward"})
 """The keys that OpenRLHF adds to config.json."""
 VOCABULARY_FILES = ("tokenizer.json", "tekken.json", "*vocab*", "*.model*", "*.tiktoken", "*.spm")
+_CHECKPOINT_FOLDERS = ("*", "*/checkpoint-*", "checkpoints*/*", "checkpoints/*/model")
+"""Where trainers save checkpoints inside their output folder."""
 
 
 def locate(model: str) -> str:
@@ -112,6 +114,12 @@ def require_weights(config: EngineConfig) -> None:
     snapshot = resolve_snapshot(config)
     if list_weight_names(resolve_model_folder(config), snapshot.sizes if snapshot else None):
         return
+    if has_bundled_adapter(config) and _lacks_openrlhf_head(config):
+        raise ModelRefused(
+            f"{config.model!r} is a LoRA run of OpenRLHF, which does not save the random weights "
+            "of the reward head, so no program can restore its rewards; train without LoRA "
+            "(--ds.lora.rank 0)"
+        )
     if has_bundled_adapter(config):
         raise ModelRefused(
             f"{config.model!r} has a config.json and an adapter, but no full model weights. To "
@@ -126,6 +134,31 @@ def require_weights(config: EngineConfig) -> None:
         f"{config.model!r} has no weights: expected model.safetensors, pytorch_model.bin, or an "
         "index of their shards; save the model with save_pretrained"
     )
+
+
+def _lacks_openrlhf_head(config: EngineConfig) -> bool:
+    fields = read_config_json(config)
+    if not OPENRLHF_KEYS & fields.keys():
+        return False
+    head = f".{fields.get('value_head_prefix', 'score')}."
+    saved = read_shapes(find_adapter_weights(config))
+    return not any(head in name and ".lora_" not in name for name in saved)
+
+
+def reject_run_folder(config: EngineConfig) -> None:
+    """Raise ModelRefused if `config.model` is no checkpoint itself, but contains some."""
+    configs = ("config.json", ADAPTER_CONFIG)
+    if any(find_file(config, name) for name in configs):
+        return
+    folder = resolve_model_folder(config)
+    patterns = (f"{inside}/{name}" for inside in _CHECKPOINT_FOLDERS for name in configs)
+    paths = [path for pattern in patterns for path in folder.glob(pattern) if path.exists()]
+    paths.sort(key=lambda path: path.stat().st_mtime_ns, reverse=True)
+    if names := list(dict.fromkeys(str(path.parent) for path in paths)):
+        raise ModelRefused(
+            f"{config.model!r} has no config.json or {ADAPTER_CONFIG}, but contains checkpoints; "
+            f"specify one of them (newest first): {format_names(names)}"
+        )
 
 
 def is_encoder(config: EngineConfig) -> bool:
