@@ -17,7 +17,7 @@ import numpy as np
 from cluster.data.limits import MAX_MESSAGES, LimitChecker, check_message_limits, make_nesting_error
 from cluster.data.media import MEDIA_KEYS, has_media, lift_media, list_sources
 from cluster.data.sample import Checked as Checked
-from cluster.data.sample import Sample, is_pair, unpack_array
+from cluster.data.sample import Sample, is_pair, unpack_array, unpack_tensor
 from cluster.data.text.frames import ANY_GENERATION, begins_templated
 from cluster.data.trainer_messages import (
     SHAREGPT_ROLES,
@@ -147,7 +147,7 @@ def as_list(conversations: Any) -> list[Any]:
         is_single = isinstance(response, str) and not begins_templated(response)
     if is_single:
         raise InvalidInput(NOT_A_LIST_MESSAGE)
-    return list(conversations)
+    return [unpack_tensor(each) for each in conversations]
 
 
 def slice_chat(chat: Chat | ChatWithTools, end: int) -> Chat | ChatWithTools:

@@ -7,6 +7,7 @@ and per-turn rewards all use that one reading.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
@@ -92,7 +93,7 @@ class Sample:
         if isinstance(conversation, Sample):
             return conversation
         options = conversation if isinstance(conversation, ChatWithTools) else None
-        body = unpack_array(options.messages if options else conversation)
+        body = unpack_array(options.messages if options else unpack_tensor(conversation))
         form: Form = "pair" if is_pair(body) else "messages"
         if options is None and isinstance(body, str):
             form = "text"
@@ -133,6 +134,16 @@ def with_tools(conversation: Any, tools: Any, template_kwargs: Any) -> Conversat
 def is_pair(value: Any) -> bool:
     """Return whether `value` is a (prompt, response) tuple rather than a tuple of messages."""
     return isinstance(value, tuple) and len(value) == 2 and not isinstance(value[1], Mapping)
+
+
+def is_tensor(value: Any) -> bool:
+    """Return whether `value` is a torch tensor, without importing torch."""
+    return isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ()))
+
+
+def unpack_tensor(value: Any) -> Any:
+    """Convert a tensor on any device to an array, which a process without torch can read."""
+    return np.array(value.tolist()) if is_tensor(value) else value
 
 
 def unpack_array(value: Any) -> Any:

@@ -22,12 +22,14 @@ from dataclasses import asdict, replace
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import ray
 
 from cluster.data.conversation import NOT_A_LIST_MESSAGE, as_list
 from cluster.data.group_ids import Groups, check_grouping
 from cluster.data.padding import PaddingCheck
 from cluster.data.results import valid_items
+from cluster.data.sample import is_tensor
 from cluster.data.trainer_values import TrainerRewards
 from cluster.data.transforms import Transforms, parse_transforms, uses_groups
 from cluster.errors import InvalidInput, NotReady, RewardError
@@ -121,7 +123,8 @@ class RewardClient:
         Raises:
             InvalidInput: The call as a whole is malformed, or its transforms need `groups`.
         """
-        n = _count_conversations(conversations)
+        conversations = _list_conversations(conversations)
+        n = len(conversations)
         job = job or self._job
         options = CallOptions.create(
             n,
@@ -161,7 +164,7 @@ class RewardClient:
     async def score_group(
         self,
         prompt: Chat | str,
-        responses: Sequence[str],
+        responses: Sequence[str | Ref],
         priority: int = 0,
         deadline_s: float | None = None,
         strict: bool = False,
@@ -181,13 +184,15 @@ class RewardClient:
 
         A string prompt is one user message. `fields` is one mapping of metadata, such as the
         reference answer, that applies to all responses. They form a group, for group rewards.
+        `responses`, or any of its items, may be an `ObjectRef`.
         """
-        if isinstance(responses, str) or not isinstance(responses, Sequence):
+        if isinstance(responses, str) or not _is_sequence(responses):
             raise InvalidInput(
                 "responses must be a list of strings, one for each response to score"
             )
+        pairs: list[Any] = [(prompt, response) for response in responses]
         return await self.score(
-            [(prompt, response) for response in responses],
+            pairs,
             priority=priority,
             deadline_s=deadline_s,
             strict=strict,
@@ -223,7 +228,8 @@ class RewardClient:
         Call it with `.options(num_returns="streaming")`. During a rolling update, the scores of one
         stream can have different revisions.
         """
-        n = _count_conversations(conversations)
+        conversations = _list_conversations(conversations)
+        n = len(conversations)
         job = job or self._job
         options = CallOptions.create(
             n,
@@ -504,7 +510,16 @@ def _make_shutdown_error(index: int) -> NotReady:
     )
 
 
-def _count_conversations(conversations: Any) -> int:
-    if not isinstance(conversations, Sequence):
+def _list_conversations(conversations: Any) -> list[Any]:
+    if not _is_sequence(conversations):
         raise InvalidInput(NOT_A_LIST_MESSAGE)
-    return len(as_list(conversations))
+    return as_list(conversations)
+
+
+def _is_sequence(value: Any) -> bool:
+    """Return whether `value` is a sequence or an array of items. A flat array of ids is one item."""
+    if isinstance(value, np.ndarray) and value.dtype.kind in "OU":
+        return value.ndim == 1
+    if isinstance(value, np.ndarray) or is_tensor(value):
+        return bool(value.ndim == 2)
+    return isinstance(value, Sequence)

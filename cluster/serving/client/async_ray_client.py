@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-import ray
 from ray.exceptions import ActorDiedError
 
 from cluster.serving.calls import CallOptions, ScoreResult
@@ -20,6 +19,7 @@ from cluster.serving.client.actor_call import (
 )
 from cluster.serving.client.actor_progress import NoResponse, ResponseTimer
 from cluster.serving.client.contract import AsyncClient
+from cluster.serving.client.object_refs import has_ref
 from cluster.serving.client.ray_client import RewardService
 from cluster.serving.client.service_choice import DEFAULT_APP
 from cluster.serving.deadline import Deadline
@@ -92,7 +92,7 @@ class AsyncRewardService(AsyncClient):
 
     def _can_merge(self, items: list[Conversation], options: CallOptions) -> bool:
         """Merge what `handle_merged` takes in every release. The actor merges the other calls."""
-        is_single = len(items) == 1 and not isinstance(items[0], ray.ObjectRef)
+        is_single = len(items) == 1 and not has_ref(items[0])
         return is_single and not (options.groups or options.transforms)
 
     async def _score_once(

@@ -16,8 +16,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import ray
-
 from cluster.data.transforms import add_transformed_rewards, parse_transforms
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, RewardError
 from cluster.serving import wire
@@ -27,7 +25,7 @@ from cluster.serving.client.address import Address
 from cluster.serving.client.http import call as http_call
 from cluster.serving.client.http.response import DEFAULT_RETRY_AFTER_S, MissingRoute, list_versions
 from cluster.serving.client.http.transport import MAX_HOLD_S, HttpTransport
-from cluster.serving.client.object_refs import resolve_refs
+from cluster.serving.client.object_refs import has_ref, resolve_refs
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.parts import open_task_group
 from cluster.serving.runtime.job_entry import JobEnded
@@ -205,7 +203,7 @@ async def _send_on_arrival(
     Returns:
         The conversations that were sent, and an error for each of the others, by index.
     """
-    if conversations and not any(isinstance(each, ray.ObjectRef) for each in conversations):
+    if conversations and not any(map(has_ref, conversations)):
         chats = dict(enumerate(conversations))
         await send(chats)
         return chats, {}

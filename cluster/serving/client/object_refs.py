@@ -11,7 +11,13 @@ import numpy as np
 import ray
 from ray.exceptions import RayTaskError
 
+from cluster.data.sample import is_pair, is_tensor, unpack_tensor
 from cluster.errors import DeadlineExceeded, InvalidInput
+
+
+def has_ref(conversation: Any) -> bool:
+    """Return whether a conversation, or the response of a pair, is an `ObjectRef`."""
+    return isinstance(conversation[1] if is_pair(conversation) else conversation, ray.ObjectRef)
 
 
 async def resolve_refs(
@@ -25,13 +31,13 @@ async def resolve_refs(
     `ObjectRef` failed, an InvalidInput takes the place of that conversation. `watch` raises
     DeadlineExceeded once the patience has run out.
     """
-    plain_values = {i: c for i, c in enumerate(conversations) if not isinstance(c, ray.ObjectRef)}
+    plain_values = {i: c for i, c in enumerate(conversations) if not has_ref(c)}
     if plain_values:
         yield plain_values
     pending = {
         asyncio.create_task(_fetch_conversation(c)): i
         for i, c in enumerate(conversations)
-        if isinstance(c, ray.ObjectRef)
+        if has_ref(c)
     }
     try:
         while pending:
@@ -49,9 +55,9 @@ async def resolve_refs(
             task.cancel()
 
 
-async def _fetch_conversation(ref: Any) -> Any:
+async def _fetch_conversation(item: Any) -> Any:
     try:
-        value = await ref
+        value = (item[0], await item[1]) if is_pair(item) else unpack_tensor(await item)
     except Exception as error:  # the caller's task can raise anything
         cause = error.cause if isinstance(error, RayTaskError) else error
         return InvalidInput(
@@ -69,4 +75,4 @@ async def _fetch_conversation(ref: Any) -> Any:
 def _is_list_of_conversations(value: Any) -> bool:
     if not isinstance(value, list) or not value:
         return False
-    return isinstance(value[0], str | list | tuple | np.ndarray)
+    return isinstance(value[0], str | list | tuple | np.ndarray) or is_tensor(value[0])
