@@ -117,7 +117,7 @@ def require_weights(config: EngineConfig) -> None:
     if has_bundled_adapter(config) and _lacks_openrlhf_head(config):
         raise ModelRefused(
             f"{config.model!r} is a LoRA run of OpenRLHF, which does not save the random weights "
-            "of the reward head, so no program can restore its rewards; train without LoRA "
+            "of the reward head, so its files cannot give its rewards; train without LoRA "
             "(--ds.lora.rank 0)"
         )
     if has_bundled_adapter(config):

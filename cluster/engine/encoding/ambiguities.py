@@ -53,7 +53,8 @@ def list_ambiguities(
     if framework is Framework.TRAIN:
         return []
     found = list(_check_swift_arguments(encoder, trained))
-    if resolve_custom_head(adapter or config) is None:
+    is_plain = resolve_custom_head(adapter or config) is None
+    if is_plain and resolve_input_format(config, adapter).skips_padding:
         found += _check_padding(encoder, config, adapter)
         if framework is None:
             found += _check_bos(encoder, config, trained)
@@ -65,7 +66,7 @@ def _check_padding(
 ) -> Iterator[str]:
     full_model = find_base_model(config) or config
     input_format = resolve_input_format(config, adapter)
-    if not input_format.skips_padding or ENDING_KEY in read_config_json(full_model):
+    if ENDING_KEY in read_config_json(full_model):
         return
     has_other_tokenizer = adapter and select_tokenizer_source(adapter) is adapter
     end = read_chat_end(config, adapter) if has_other_tokenizer else encoder.chat_end
@@ -92,13 +93,17 @@ def _check_padding(
 def _check_bos(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig) -> Iterator[str]:
     full_model = find_base_model(config) or config
     is_chosen = config.bos != "tokenizer" or BOS_KEY in read_config_json(full_model)
-    if not is_chosen and encoder.adds_bos and is_saved_by_trainer(trained):
-        yield (
-            f"The files of {trained.model!r} do not show whether it was trained with a BOS token. "
-            "Chats get one from its tokenizer, although its template writes none. If TRL trained "
-            "it on messages, use --bos template (engine.bos in a service). If it was trained on "
-            f'text, set "{BOS_KEY}": "tokenizer" in the config.json of {full_model.model!r}.'
-        )
+    n_added = encoder.n_added_bos
+    may_be_fsfairx = n_added < 0 and trained == full_model
+    if is_chosen or not n_added or may_be_fsfairx or not is_saved_by_trainer(trained):
+        return
+    change = "get one that its template lacks" if n_added > 0 else "lose that of its template"
+    yield (
+        f"The files of {trained.model!r} do not show whether it was trained with a BOS token. "
+        f"Chats {change}. If TRL trained it on messages, use --bos template (engine.bos in a "
+        f'service). If the present reading is right, set "{BOS_KEY}": "tokenizer" in the '
+        f"config.json of {full_model.model!r}."
+    )
 
 
 def _check_swift_arguments(encoder: ChatEncoder, trained: EngineConfig) -> Iterator[str]:

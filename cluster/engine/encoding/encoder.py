@@ -308,10 +308,13 @@ class ChatEncoder:
         return np.array([self._pad_id] * self._n_closing_pads * self._skips_padding, np.int32)
 
     @property
-    def adds_bos(self) -> bool:
-        """Whether chats get a BOS token although the chat template writes none."""
+    def n_added_bos(self) -> int:
+        """1 if chats get a BOS and the template writes none, -1 if they lose theirs, or else 0."""
+        bos = self._tokenizer.bos_token
         is_added = self._bos_id in self._bos_plan.prefix
-        return is_added and self._tokenizer.bos_token not in self.render_sample()
+        if bos and bos in self.render_sample():
+            return -int(self._bos_plan.removal != "none" and not is_added)
+        return int(is_added)
 
     @property
     def converter(self) -> Converter | None:

@@ -517,7 +517,7 @@ def _list_conversations(conversations: Any) -> list[Any]:
 
 
 def _is_sequence(value: Any) -> bool:
-    """Return whether `value` is a sequence or an array of items. A flat array of ids is one item."""
+    """Return whether `value` is a sequence or an array of items. Flat ids are one item."""
     if isinstance(value, np.ndarray) and value.dtype.kind in "OU":
         return value.ndim == 1
     if isinstance(value, np.ndarray) or is_tensor(value):
