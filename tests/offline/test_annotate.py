@@ -13,6 +13,7 @@ import ray
 from click.testing import CliRunner
 from support.groups import read_lines, write_lines
 from support.legacy import make_legacy
+from support.trained import save_eos_adapter
 
 from cluster import EngineConfig, OfflineScorer, annotate_file
 from cluster.cli import main
@@ -110,6 +111,30 @@ def test_a_run_resumes_from_its_complete_shards_with_identical_output(
     annotate(out="whole", status=1)
     assert (resumed, OUT.read_bytes()) == ([60], Path("whole").read_bytes())
     assert REJECTS.read_bytes() == Path("whole.rejects.jsonl").read_bytes()
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("adapter", ["", "a"])
+def test_rows_of_an_adapter_that_was_read_at_another_token_are_rescored(
+    local_workers, annotate, smallest_checkpoint, tmp_path, adapter
+):
+    def interrupt(row):
+        if "of 40" in row.line:
+            raise KeyboardInterrupt
+
+    folder = save_eos_adapter(tmp_path / "adapter", smallest_checkpoint)
+    shared = EngineConfig(model=str(smallest_checkpoint), adapters={"a": str(folder)})
+    config = shared if adapter else EngineConfig(model=str(folder))
+    write_lines(SOURCE, ROWS[:50])
+    with pytest.raises(KeyboardInterrupt):
+        annotate_file(str(SOURCE), OUT, config, adapter=adapter, part_rows=30, on_row=interrupt)
+
+    (folder / "training_args.bin").touch()
+    report = annotate_file(str(SOURCE), OUT, config, adapter=adapter)
+    annotate_file(str(SOURCE), Path("whole"), config, adapter=adapter)
+
+    assert report.n_changed == 30
+    assert OUT.read_bytes() == Path("whole").read_bytes()
 
 
 @pytest.mark.ray

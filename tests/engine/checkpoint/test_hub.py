@@ -18,6 +18,7 @@ from support.http_server import listening
 from support.hub_server import hub_app
 from support.permissions import UNPRIVILEGED_PYTHON
 from support.serve_command import run
+from support.trained import save_eos_adapter
 
 from cluster import EngineConfig, OfflineScorer
 from cluster.doctor import model_checks
@@ -86,6 +87,22 @@ def test_a_sharded_custom_head_scores_by_its_formula(hub, tmp_path, random_check
     assert (scores[0].revision, scorer.info.encoder) == (FIRST, client_encoder.fingerprint)
     assert not {"pytorch_model.bin", "optimizer.pt"} & set(hub.downloads)
     assert {check.state for check in model_checks(config)} == {"ok"}
+
+
+@pytest.mark.parametrize("sign", ["training_args.bin", "README.md"])
+def test_an_adapters_trainer_is_recognized_as_in_a_folder(hub, tmp_path, smallest_checkpoint, sign):
+    def count_tokens(model):
+        return ChatEncoder.load(EngineConfig(model=str(model))).encode(CHATS[0]).n_tokens
+
+    folder = save_eos_adapter(tmp_path / "adapter", smallest_checkpoint)
+    (folder / sign).write_text("---\ntags:\n- trl\n---\n")
+    hub.commits[FIRST] = folder
+    without_eos = count_tokens(smallest_checkpoint) - 1
+
+    assert count_tokens(folder) == without_eos
+    assert count_tokens(hub.name) == without_eos
+    [cached] = tmp_path.glob(f"cache/*/snapshots/{FIRST}")
+    assert count_tokens(cached) == without_eos
 
 
 def test_a_new_load_follows_the_branch_unless_it_is_pinned(hub, tmp_path, random_checkpoint):

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import ray
+import torch
 from ray.exceptions import PendingCallsLimitExceeded, TaskCancelledError
 from support.processes import actors, join_threads
 from support.serving import TEST_TIMEOUT_S, expected, get, sequences, until
@@ -63,12 +64,21 @@ def test_every_conversation_format_is_scored_in_order_by_value_or_reference(clie
     assert get(client.score.remote([])) == []
 
 
+def test_token_ids_may_be_a_matrix_or_tensors(client, encoder):
+    rows = [[7, 8, 9], [10, 11, 12]]
+    ids = torch.tensor(rows)
+
+    for argument in (np.array(rows), ids, [ids[0], ray.put(ids[1])]):
+        assert rewards(get(client.score.remote(argument))) == expected(encoder, rows)
+
+
 def test_responses_to_one_prompt_are_transformed_as_a_group(client, encoder):
     four, five = expected(encoder, [(PROMPT, "4"), (PROMPT, "5")])
     pairs = [(PROMPT, "4"), ray.put((PROMPT, "5")), ("Another prompt", "yes")]
     for ref in (
         client.score.remote(pairs, transforms=["centre"]),
         client.score_group.remote(PROMPT, ["4", "5"], transforms=["centre"]),
+        client.score_group.remote(PROMPT, [ray.put("4"), "5"], transforms=["centre"]),
         client.score_group.remote(PROMPT[0]["content"], ["4", "5"], transforms=["centre"]),
     ):
         assert rewards(get(ref)[:2]) == [four, five]
@@ -103,6 +113,7 @@ def test_an_invalid_item_or_failed_reference_fails_only_that_item(client, encode
     [
         ("score", ["just one chat"], {}, "list"),
         ("score", [("Hi", "a pair without a list")], {}, "list"),
+        ("score", [np.arange(3)], {}, "list"),
         ("score_group", ["Hi", "abc"], {}, "list of strings"),
         ("score", [["a"]], {"priority": 10**400}, "priority"),
         ("score", [["a"]], {"priority": "high"}, "priority"),

@@ -1,0 +1,255 @@
+"""Adapters that TRL's `RewardTrainer` saved get the rewards that it computed before saving."""
+
+import shutil
+from dataclasses import replace
+from functools import cache
+from types import SimpleNamespace
+
+import pytest
+import torch
+from peft import AutoPeftModelForSequenceClassification
+from support.checkpoints import edit_config
+from support.trained import as_trained, configure, follow_advice, list_warnings
+from trainers.reward_models.toys import CHATS, SPARE, read_template, save_base
+from transformers import AutoTokenizer
+
+from cluster import OfflineScorer, rewards_of
+from cluster.doctor import model_checks
+from cluster.engine.parity import verify
+from cluster.errors import InvalidInput, ModelRefused
+from cluster.types import SCORING_VERSION, EncodedBatch
+
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+EOS_ID = 4
+SPARE_ID = 5
+SIGNS = ("training_args.bin", "README.md")
+
+
+@pytest.fixture(scope="module")
+def trl():
+    from trainers.reward_models import train_trl  # Importing it takes seconds.
+
+    return train_trl
+
+
+@pytest.fixture(scope="module")
+def train_once(tmp_path_factory, trl):
+    @cache
+    def train_once(pad_token, template):
+        folder = tmp_path_factory.mktemp("trl")
+        base = save_base(folder / "base", template)
+        return folder, trl.train(folder / "adapter", base, pad_token=pad_token)
+
+    return train_once
+
+
+@pytest.fixture
+def train(train_once, tmp_path):
+    """Return a function that gives a test its own copy of a run."""
+
+    def train(pad_token=None, template="llama3"):
+        folder, rewards = train_once(pad_token, template)
+        base = shutil.copytree(folder / "base", tmp_path / "base")
+        adapter = shutil.copytree(folder / "adapter", tmp_path / "adapter")
+        edit_config(adapter, "adapter_config.json", base_model_name_or_path=str(base))
+        return SimpleNamespace(base=base, adapter=adapter, rewards=as_trained(rewards))
+
+    return train
+
+
+@pytest.fixture(params=["as the model", "under adapters"])
+def load(request):
+    """Return a function that loads a run's adapter, and returns a function that scores with it."""
+
+    def load(run, **settings):
+        if request.param == "as the model":
+            return OfflineScorer.load(configure(run.adapter, **settings)).score
+        config = configure(run.base, adapters={"a": str(run.adapter)}, **settings)
+        scorer = OfflineScorer.load(config)
+        return lambda chats, **options: scorer.score(chats, adapter="a", **options)
+
+    return load
+
+
+def score_folder(folder, **settings):
+    return rewards_of(OfflineScorer.load(configure(folder, **settings)).score(CHATS))
+
+
+def tokenize(run):
+    return AutoTokenizer.from_pretrained(run.adapter).apply_chat_template(CHATS)["input_ids"]
+
+
+def score_last_tokens(run, rows):
+    """Return the rewards of plain PEFT at the last id of each row."""
+    model = AutoPeftModelForSequenceClassification.from_pretrained(run.adapter, num_labels=1)
+    model.config.pad_token_id = None
+    return as_trained([model(torch.tensor([ids])).logits.item() for ids in rows])
+
+
+@pytest.mark.parametrize(
+    ("pad_token", "base_pad_id", "is_moved"),
+    [
+        pytest.param(None, None, True, id="one token fewer"),
+        pytest.param(None, SPARE_ID, True, id="one token fewer than a base with a pad token"),
+        pytest.param(SPARE, EOS_ID, True, id="one token more"),
+        pytest.param(None, EOS_ID, False, id="pad_token_id in the base"),
+        pytest.param(SPARE, None, False, id="read at EOS"),
+    ],
+)
+def test_every_input_is_read_as_in_training(train, load, caplog, pad_token, base_pad_id, is_moved):
+    run = train(pad_token)
+    edit_config(run.base, pad_token_id=base_pad_id)
+    tokenizer = AutoTokenizer.from_pretrained(run.adapter)
+    texts = tokenizer.apply_chat_template(CHATS, tokenize=False)
+    padded = tokenizer.apply_chat_template(CHATS, padding=True, return_tensors="pt")["input_ids"]
+    padded_for_base = [ids + [base_pad_id or tokenizer.pad_token_id] * 2 for ids in tokenize(run)]
+    trimmed = [ids[:-1] for ids in tokenize(run)]
+
+    score = load(run)
+
+    for inputs in (CHATS, texts, padded, padded_for_base):
+        assert rewards_of(score(inputs)) == run.rewards
+    assert rewards_of(score(trimmed)) == score_last_tokens(run, trimmed)
+    [turns] = score([CHATS[0] * 3], per_turn=True)
+    assert list(turns.turn_rewards) == rewards_of(score([CHATS[0] * n for n in (1, 2, 3)]))
+    assert (turns.scoring_version != SCORING_VERSION) == is_moved
+    assert isinstance(score([[tokenizer.pad_token_id]])[0], InvalidInput)
+    assert not list_warnings(caplog)
+
+
+def test_a_missing_token_is_restored_for_a_client_of_any_release(train):
+    run = train(SPARE)
+    edit_config(run.base, pad_token_id=EOS_ID)
+    scorer = OfflineScorer.load(configure(run.base, adapters={"a": str(run.adapter)}))
+
+    sent = EncodedBatch.from_encodings([replace(e, adapter="a") for e in scorer.encode(CHATS)])
+
+    for batch in (sent, replace(sent, n_padding=())):
+        assert rewards_of(scorer.score_encoded(batch.encodings())) == run.rewards
+
+
+@pytest.mark.parametrize("template", ["qwen", "llama3"])
+def test_chats_that_do_not_end_with_eos_keep_their_scoring_version(train, load, template):
+    run = train(template=template)
+    without_eos = read_template("llama3").replace("'<|eot_id|>'", "'<|eot_id|>' * (not loop.last)")
+
+    scores = load(run, chat_template=without_eos if template == "llama3" else None)(CHATS)
+
+    assert rewards_of(scores) == run.rewards
+    assert scores[0].scoring_version == SCORING_VERSION
+
+
+def test_the_ending_eos_overrides_the_trainers_files(train, load):
+    run = train()
+    edit_config(run.base, reward_cluster_ending="eos")
+
+    assert rewards_of(load(run)(CHATS)) == score_last_tokens(run, tokenize(run))
+
+
+@pytest.mark.parametrize("removed", SIGNS)
+def test_one_sign_of_the_trainer_is_enough(train, removed):
+    run = train()
+    (run.adapter / removed).unlink()
+
+    assert score_folder(run.adapter) == run.rewards
+
+
+@pytest.mark.parametrize("removed", [SIGNS, ["tokenizer_config.json"]])
+def test_an_adapter_without_evidence_keeps_its_rewards_and_warns(train, load, caplog, removed):
+    run = train()
+    at_eos = score_last_tokens(run, tokenize(run))
+    for name in removed:
+        (run.adapter / name).unlink()
+
+    assert rewards_of(load(run)(CHATS)) == at_eos
+    [warning] = list_warnings(caplog)
+
+    follow_advice(warning, "reward_cluster_ending", run.base)
+    assert rewards_of(load(run)(CHATS)) == at_eos
+
+    edit_config(run.base, reward_cluster_ending=...)
+    follow_advice(warning, "pad_token_id", run.base)
+    assert rewards_of(load(run)(CHATS)) == run.rewards
+    assert list_warnings(caplog) == [warning]
+
+
+def test_verify_and_doctor_warn_once_about_a_merged_adapter(train, trl, tmp_path, caplog):
+    run = train()
+    merged = tmp_path / "merged"
+    trl.merge(run.adapter, merged)
+
+    report = verify(configure(merged))
+
+    [warning] = [line for line in report.findings if line.startswith("WARNING")]
+    [note] = [check for check in model_checks(configure(merged)) if check.state == "note"]
+    assert note.found in warning
+    assert report.passed
+
+    follow_advice(warning, "pad_token_id", merged)
+    assert score_folder(merged) == run.rewards
+    assert not list_warnings(caplog)
+
+
+def test_verify_and_doctor_show_what_the_model_sees(train):
+    run = train()
+
+    report = verify(configure(run.adapter, numerics="reference"))
+    checks = model_checks(configure(run.base, adapters={"a": str(run.adapter)}))
+
+    assert report.passed
+    for text in ("\n".join(report.findings), "\n".join(f"{c.name}: {c.found}" for c in checks)):
+        assert "trained with: TRL" in text
+        assert "assistant<|end_header_id|>\\n\\nHello!'" in text
+        assert "reward read at: '!'" in text
+
+
+def test_an_adapter_with_an_added_token_loads_only_as_the_model(train):
+    run = train("[PAD]")
+
+    assert score_folder(run.adapter) == run.rewards
+    assert verify(configure(run.adapter)).passed
+    with pytest.raises(ModelRefused, match=r"resized .* as its engine\.model"):
+        score_folder(run.base, adapters={"a": str(run.adapter)})
+
+
+def test_both_remedies_for_missing_embeddings_work(train, trl, tmp_path):
+    run = train("[PAD]")
+    model = AutoPeftModelForSequenceClassification.from_pretrained(run.adapter, num_labels=1)
+    model.save_pretrained(run.adapter, save_embedding_layers=False)
+    with pytest.raises(ModelRefused, match=r"save_embedding_layers=True.*merge_and_unload"):
+        score_folder(run.adapter)
+
+    trl.merge(run.adapter, tmp_path / "merged")
+    model.save_pretrained(run.adapter, save_embedding_layers=True)
+
+    assert score_folder(tmp_path / "merged") == run.rewards
+    assert score_folder(run.adapter) == run.rewards
+
+
+def test_a_bos_that_differs_from_the_templates_gets_a_warning(train, caplog):
+    run = train("[PAD]")
+    edit_config(run.adapter, "tokenizer.json", post_processor=None)  # as in the first Llama 3
+
+    assert score_folder(run.adapter) != run.rewards
+    assert score_folder(run.adapter, bos="template") == run.rewards
+
+    [warning] = list_warnings(caplog)
+    assert "--bos template" in warning
+
+
+def test_the_refusal_of_a_quantized_base_names_it(train):
+    run = train()
+    edit_config(run.base, quantization_config={"quant_method": "bitsandbytes"})
+
+    with pytest.raises(ModelRefused, match=f"{run.base}.*bitsandbytes.*base_model_name_or_path"):
+        score_folder(run.adapter)
+
+
+def test_a_runs_folder_names_its_checkpoints(train):
+    run = train()
+    (run.adapter / "adapter_config.json").unlink()  # The run has not called `save_model`.
+    checkpoint = run.adapter / "checkpoint-2"
+
+    with pytest.raises(ModelRefused, match=f"contains checkpoints.*{checkpoint}"):
+        score_folder(run.adapter)
+    assert score_folder(checkpoint) == run.rewards

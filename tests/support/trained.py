@@ -1,0 +1,42 @@
+"""Comparison with a trainer's own rewards, and adapters that look as a trainer saves them."""
+
+import json
+import math
+import re
+
+import pytest
+from support.checkpoints import edit_config, save_adapter
+from transformers import AutoTokenizer
+
+from cluster import EngineConfig
+from cluster.engine.parity import NOISE_ULP, SIGNIFICANT_BITS
+
+
+def configure(model, **settings):
+    return EngineConfig(model=str(model), dtype="float32", max_tokens=256, **settings)
+
+
+def as_trained(rewards):
+    """Compare with `rewards` within the float32 tolerance of `verify`."""
+    _, exponent = math.frexp(max(map(abs, rewards)))
+    tolerance = math.ldexp(NOISE_ULP["float32"], exponent - SIGNIFICANT_BITS["float32"])
+    return pytest.approx(rewards, abs=tolerance)
+
+
+def follow_advice(warning, key, folder):
+    """Copy the setting `key` from a warning into the config.json of `folder`."""
+    value = re.search(rf'"{key}": (\S+)', warning)[1]
+    edit_config(folder, **{key: json.loads(value)})
+
+
+def list_warnings(caplog):
+    return [each.getMessage() for each in caplog.records if each.name.endswith(".ambiguities")]
+
+
+def save_eos_adapter(folder, base):
+    """Save an adapter with a tokenizer that pads with EOS, and with no sign of its trainer."""
+    save_adapter(folder, base, task_type="SEQ_CLS")
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    tokenizer.pad_token = tokenizer.eos_token
+    tokenizer.save_pretrained(folder)
+    return folder
