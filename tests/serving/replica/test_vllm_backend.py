@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -15,6 +16,8 @@ from support.architectures import save_random
 from support.checkpoints import edit_config, edit_weights, save_adapter
 from support.scoring import load_engine
 from support.serving import config_file
+from support.trained import save_eos_adapter
+from transformers import AutoTokenizer
 
 from cluster.config import EngineConfig, FakeGpuConfig
 from cluster.config.loader import packaged
@@ -166,6 +169,25 @@ def test_a_base_model_without_a_head_is_rejected(folder, tmp_path):
     edit_weights(folder, lambda weights: weights.pop("score.weight"))
     with pytest.raises(ModelRefused, match="only its adapters have a reward head"):
         fetch(folder, adapters=adapters)
+
+
+def test_vllm_gets_an_adapters_ids_without_its_pad_token(folder, tmp_path, monkeypatch):
+    def reward_last_id(method, *arguments):
+        if method == "score":
+            return [(float(ids[-1]), 0) for ids in arguments[0]]
+        return dict.fromkeys(["version", "hardware", "prefix_cache", "rank_pids"], "")
+
+    monkeypatch.setattr(vllm_backend, "WorkerProcess", lambda: Mock(call=reward_last_id))
+    monkeypatch.setattr(vllm_backend, "compute_expected", lambda *_: None)
+    adapter = save_eos_adapter(tmp_path / "adapter", folder)
+    (adapter / "training_args.bin").touch()
+    eos_id = AutoTokenizer.from_pretrained(adapter).eos_token_id
+    ids = np.array([10, 11, eos_id], np.int32)
+
+    backend = vllm_backend.VllmBackend(fetch(folder, adapters={"a": str(adapter)}))
+    scores = backend.score([Encoding(ids), Encoding(ids, adapter="a")])
+
+    assert [score.reward for score in scores] == [eos_id, 11]
 
 
 def test_a_replica_without_vllm_names_its_interpreter(monkeypatch):

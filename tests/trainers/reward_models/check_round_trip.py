@@ -69,6 +69,6 @@ def test_a_saved_model_scores_as_in_training(folder, caplog):
     assert rewards_of(scorer.score(chats)) == expected
     if is_adapter:
         assert verify(config).passed
-    if is_adapter and case.variant in ("eos", "pad") and TRAINER != "llamafactory":
+    if is_adapter and case.variant in ("eos", "pad"):
         shared = OfflineScorer.load(configure(case.base, adapters={"a": config.model}))
         assert rewards_of(shared.score(chats, adapter="a")) == expected
