@@ -13,6 +13,7 @@ from support.serving import SHIPPED
 from support.trained import as_trained, configure, list_warnings
 from trainers.reward_models import toys, train_trl
 from trainers.service import REPOSITORY, serving
+from transformers import AutoTokenizer
 
 from cluster import OfflineScorer, connect, rewards_of
 from cluster.rlhf.config import LoraSettings, TrainConfig
@@ -98,6 +99,19 @@ def test_serve_run_gives_the_rewards_of_trl(tmp_path, hub_model):
     alone = {"model": folders["default"]}
     check_service(tmp_path / "alone", alone, chats, {"": rewards["default"]})
     check_service(tmp_path / "shared", {"model": str(base), "adapters": folders}, chats, rewards)
+
+
+def test_a_service_gives_an_adapter_the_eos_that_its_base_skips(tmp_path):
+    base = toys.save_base(tmp_path / "base", "llama3")
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    edit_config(base, pad_token_id=tokenizer.eos_token_id)
+    expected = train_trl.train(tmp_path / "adapter", base, pad_token=toys.SPARE)
+    whole = tokenizer.apply_chat_template(toys.CHATS)["input_ids"]
+    trimmed = [ids[:-1] for ids in whole]  # For the base, these are duplicates.
+    expected += rewards_of(OfflineScorer.load(configure(tmp_path / "adapter")).score(trimmed))
+
+    weights = {"model": str(base), "adapters": {"a": str(tmp_path / "adapter")}}
+    check_service(tmp_path / "service", weights, whole + trimmed, {"a": expected})
 
 
 @pytest.mark.parametrize("lora", [None, LoraSettings()], ids=["full", "lora"])

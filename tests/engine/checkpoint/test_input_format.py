@@ -18,6 +18,7 @@ from transformers import (
 )
 
 from cluster import EngineConfig, OfflineScorer, rewards_of
+from cluster.doctor import model_checks
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.parity import verify
 from cluster.errors import ModelRefused
@@ -178,6 +179,25 @@ def test_an_adapter_has_the_format_of_its_base_unless_it_has_its_own_head(folder
     OfflineScorer.load(configure(folder, adapters={"a": str(headless)}))
     with pytest.raises(ModelRefused, match="encodes chats differently"):
         OfflineScorer.load(configure(folder, adapters={"a": str(with_head)}))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAMILIES)
+def test_a_published_head_gets_a_preview_and_no_warning(tmp_path, random_checkpoint, name):
+    folder = save_family(tmp_path / "model", random_checkpoint, FAMILIES[name])
+
+    titles = {check.name for check in model_checks(configure(folder, head=FAMILIES[name].named))}
+
+    assert "the model sees" in titles
+    assert "training format" not in titles
+
+
+def test_a_model_like_fsfairx_gets_no_warning_about_its_bos(tmp_path, smallest_checkpoint):
+    folder = shutil.copytree(smallest_checkpoint, tmp_path / "model")
+    edit_config(folder, "tokenizer.json", post_processor=None)
+    (folder / "training_args.bin").touch()
+
+    assert {check.state for check in model_checks(configure(folder))} == {"ok"}
 
 
 def save_token_classifier(folder, model_type, **fields):
