@@ -10,7 +10,6 @@ from cluster.data.files.hub_status import hub_problem
 from cluster.doctor.check import Check, run_check
 from cluster.engine.checkpoint import (
     build_adapter_configs,
-    compute_revision,
     find_base_model,
     has_own_head,
     is_encoder,
@@ -33,6 +32,7 @@ from cluster.engine.loading.loading import check_tensors
 from cluster.engine.loading.memory import plan_memory
 from cluster.engine.memory_limit import describe_footprint
 from cluster.engine.progress import format_bytes
+from cluster.engine.score_revisions import compute_score_revision
 from cluster.errors import ConfigError, RewardError
 from cluster.types import Message
 
@@ -105,7 +105,7 @@ def _describe_files(config: EngineConfig) -> str:
     problem = hub_problem(model, config.revision)
     if problem:
         return f"using this machine's Hub cache; {problem}"
-    return model if model != config.model else f"{model}, revision {compute_revision(config)}"
+    return model if model != config.model else f"{model}, revision {compute_score_revision(config)}"
 
 
 def _describe_architecture(config: EngineConfig) -> str:

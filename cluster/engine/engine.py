@@ -29,10 +29,8 @@ from cluster.engine.checkpoint import (
     LOCAL_REVISION_PREFIX,
     append_quantization,
     build_adapter_configs,
-    compute_revision,
     download,
     has_own_head,
-    identify_adapter,
     is_headless,
     pin,
     resolve_load_dtype,
@@ -61,6 +59,7 @@ from cluster.engine.model_info import describe_model
 from cluster.engine.out_of_memory import count_failed_allocations, run_if_it_fits
 from cluster.engine.packing import Batch
 from cluster.engine.prefix_cache import CachedForward, PrefixCache
+from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
 from cluster.engine.self_checks import check_prefix_cache, enable_cuda_graphs
 from cluster.engine.tensor_parallel import load_sharded
 from cluster.engine.tuning import (
@@ -386,7 +385,7 @@ class Engine:
             return loaded
         self.release_prefix_cache()
         try:
-            _, before = identify_adapter(config, name, self.info.revision)
+            _, before = identify_adapter_scores(config, name, self.info.revision)
             model = self.model.with_adapter(adapter_config, config)
             self.encoder.require_same_encoding(adapter_config, config)
             warn_about_ambiguities(self.encoder, config, adapter_config)
@@ -405,7 +404,7 @@ class Engine:
                 model.trailing_pad_ids = padding.trailing_pad_ids
         except ModelRefused as error:
             raise ModelRefused(f"adapter {name!r}: {error.message}") from error
-        source, version = identify_adapter(config, name, self.info.revision)
+        source, version = identify_adapter_scores(config, name, self.info.revision)
         if version != before and version.startswith(LOCAL_REVISION_PREFIX):
             raise ModelRefused(
                 f"adapter {name!r}: the files in {adapter_config.model!r} changed during loading; "
@@ -425,10 +424,10 @@ class Engine:
         try:
             if adapter:
                 loaded = self.adapters[adapter].info.revision
-                _, current = identify_adapter(self.config, adapter, self.info.revision)
+                _, current = identify_adapter_scores(self.config, adapter, self.info.revision)
             else:
                 loaded = self._loaded_revision
-                current = compute_revision(self.config)
+                current = compute_score_revision(self.config)
         except (ModelRefused, OSError):  # A deleted folder has no new weights to load.
             return False
         return current != loaded and LOCAL_REVISION_PREFIX in current

@@ -6,12 +6,12 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.engine.attention import flash_versions, tiled
-from cluster.engine.checkpoint import compute_revision
 from cluster.engine.checkpoint.revisions import describe_head_settings
 from cluster.engine.device import compute_dtype, list_device_fallbacks
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.model.merged_linear import NativeLinear
 from cluster.engine.model.model import PackedRewardModel
+from cluster.engine.score_revisions import compute_score_revision
 from cluster.types import ModelInfo, get_scoring_version
 
 
@@ -41,7 +41,7 @@ def describe_model(
 
     The fields `adapters` and `execution_plan` (the kernels in use) are left empty.
     """
-    revision = compute_revision(config)
+    revision = compute_score_revision(config)
     return ModelInfo(
         model=config.model,
         revision=revision,

@@ -32,9 +32,10 @@ from cluster.data.files.jsonl import check_writable, output_lock, row_writer
 from cluster.data.files.reader import usable_rows
 from cluster.data.files.scored_columns import read_record
 from cluster.data.transforms import check, uses_groups
-from cluster.engine.checkpoint import compute_revision, fetch, identify_adapter, require_adapter
+from cluster.engine.checkpoint import fetch, require_adapter
 from cluster.engine.checkpoint.revisions import describe_head_settings
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
 from cluster.errors import InvalidInput
 from cluster.offline.annotation_pool import Annotated as Annotated
 from cluster.offline.annotation_pool import PoolConfig, annotate, split_into_chunks
@@ -70,9 +71,9 @@ def _identify_model(pool: PoolConfig) -> tuple[ScorerIdentity, ServiceSettings |
         score = pool.scorer()
         return identify_scorer(score), get_service_settings(score)
     model = pool.config.model
-    weights = compute_revision(pool.config)
+    weights = compute_score_revision(pool.config)
     if pool.adapter:
-        model, weights = identify_adapter(pool.config, pool.adapter, weights)
+        model, weights = identify_adapter_scores(pool.config, pool.adapter, weights)
     head = describe_head_settings(pool.config)
     version = get_scoring_version(weights)
     return ScorerIdentity(model, weights, pool.config.numerics, version, head_settings=head), None

@@ -24,7 +24,6 @@ from cluster.engine.checkpoint.tensor_files import fingerprint_files
 from cluster.engine.heads.heads import HEAD_DESCRIPTION_FILE
 from cluster.engine.heads.known_heads import KNOWN_HEADS
 from cluster.errors import ModelRefused
-from cluster.types import OWN_PAD_TAG
 
 LOCAL_REVISION_PREFIX = "local-"
 """The prefix of a local folder's revision, which is a fingerprint of its files."""
@@ -39,8 +38,7 @@ def compute_revision(config: EngineConfig, commit: str | None = None) -> str:
     """
     base = find_base_model(config)
     if base is not None:
-        own = _compute_adapter_revision(config) + _tag_padding(config)
-        return f"{own}+{compute_revision(base, commit)}"
+        return f"{_compute_adapter_revision(config)}+{compute_revision(base, commit)}"
     if snapshot := resolve_snapshot(config):
         return append_quantization(config, commit or snapshot.commit)
     folder = resolve_model_folder(config)
@@ -99,10 +97,11 @@ def fingerprint_local_folders(config: EngineConfig) -> str:
 
 
 def identify_adapter(config: EngineConfig, name: str, base_revision: str) -> tuple[str, str]:
-    """Return the model name and revision that identify the adapter `name` in its scores."""
-    adapter = build_adapter_configs(config)[name]
-    own = _compute_adapter_revision(adapter) + _tag_padding(config, adapter)
-    return f"{config.model}:{name}", f"{own}+{base_revision}"
+    """Return the model name of the adapter `name`, and the revision of its files and its base."""
+    return (
+        f"{config.model}:{name}",
+        f"{_compute_adapter_revision(build_adapter_configs(config)[name])}+{base_revision}",
+    )
 
 
 def reject_other_base(config: EngineConfig, base: EngineConfig) -> None:
@@ -139,18 +138,6 @@ def reject_other_base(config: EngineConfig, base: EngineConfig) -> None:
             f"is {base.model!r}. If both have the same weights, set base_model_name_or_path in the "
             f"adapter's {ADAPTER_CONFIG} to {base.model!r}"
         )
-
-
-def _tag_padding(config: EngineConfig, adapter: EngineConfig | None = None) -> str:
-    """Return `OWN_PAD_TAG` if an adapter's pad token moves the reward of a chat, or else ""."""
-    # That module imports this package.
-    from cluster.engine.encoding.trained_padding import resolve_trained_padding
-
-    try:
-        padding = resolve_trained_padding(config, adapter)
-    except ModelRefused:  # Loading reports what is wrong with the files.
-        return ""
-    return OWN_PAD_TAG if padding and padding.moves_reward else ""
 
 
 def _compute_adapter_revision(config: EngineConfig) -> str:

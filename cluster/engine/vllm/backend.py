@@ -19,9 +19,7 @@ from cluster.engine import progress
 from cluster.engine.checkpoint import (
     LOCAL_REVISION_PREFIX,
     build_adapter_configs,
-    compute_revision,
     download,
-    identify_adapter,
     load_config,
     pin,
     resolve_model_folder,
@@ -32,6 +30,7 @@ from cluster.engine.encoding.ambiguities import warn_about_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.trained_padding import resolve_trained_padding
 from cluster.engine.loading.memory import read_free_bytes
+from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
 from cluster.engine.vllm.adapters import check_adapter, copy_adapter
 from cluster.engine.vllm.checks import (
     check_weights,
@@ -333,6 +332,8 @@ class VllmBackend:
         }
 
     def _read_revisions(self) -> dict[str, str]:
-        config, base = self._config, compute_revision(self._config)
-        adapters = {name: identify_adapter(config, name, base)[1] for name in config.adapters}
+        config, base = self._config, compute_score_revision(self._config)
+        adapters = {
+            name: identify_adapter_scores(config, name, base)[1] for name in config.adapters
+        }
         return {"": base, **adapters}

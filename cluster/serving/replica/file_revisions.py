@@ -27,14 +27,15 @@ class FileRevisions:
     def require_same_files(self) -> None:
         """Raise ModelRefused if a reload would give weights that nobody has deployed."""
         from cluster.engine.checkpoint import revisions
+        from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
 
         changed = []
         is_local = revisions.LOCAL_REVISION_PREFIX in self.checkpoint
-        if is_local and revisions.compute_revision(self.engine) != self.checkpoint:
+        if is_local and compute_score_revision(self.engine) != self.checkpoint:
             changed.append(self.engine.model)
         for name, revision in self.adapters.items():
             if revision.startswith(revisions.LOCAL_REVISION_PREFIX):
-                _, own_part = revisions.identify_adapter(self.engine, name, base_revision="")
+                _, own_part = identify_adapter_scores(self.engine, name, base_revision="")
                 if not revision.startswith(own_part):
                     changed.append(self.engine.adapters[name])
         if changed:
