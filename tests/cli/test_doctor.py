@@ -38,7 +38,7 @@ def run_doctor(target):
 
 def test_a_valid_model_has_no_problem():
     output = run_doctor("tiny")
-    assert [line.split()[0] for line in output.splitlines()] == ["ok"] * 5 + ["next:"]
+    assert [line.split()[0] for line in output.splitlines()] == ["ok"] * 8 + ["next:"]
     assert all(text in output for text in ("one scalar head", "1 BOS", "verify --model tiny"))
 
 
