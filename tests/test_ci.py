@@ -34,6 +34,7 @@ RELEASE = {
     f"release-{name}": "passed"
     for name in (
         "trainers",
+        "trained",
         "previous",
         "upgrade",
         "futures",
