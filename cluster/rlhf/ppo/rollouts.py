@@ -187,7 +187,7 @@ class Collector:
         device = "cuda" if config.worker_gpus else "cpu"
         self.workers = list(workers) or [
             actor.remote(start, device, bf16=config.bf16, legacy_ids=legacy_ids)
-            for _ in range(config.workers)
+            for _ in range(n_busy)
         ]
         first_calls = [worker.pid.remote() for worker in self.workers]
         self._starting = StartingWorkers(first_calls, needs)
