@@ -483,7 +483,8 @@ class EncodedBatch(Stored):
         fingerprints: The distinct encoder fingerprints.
         fingerprint_N: int32 [N], indices into `fingerprints`.
         adapters: The adapter of each sequence. Empty if no sequence names one.
-        n_padding: The `Encoding.n_padding` of each sequence. Empty if `adapters` is.
+        n_padding: The `Encoding.n_padding` of each sequence. Empty if no sequence names an
+            adapter or has ids from the caller.
     """
 
     input_ids_T: TokenIds
@@ -506,6 +507,7 @@ class EncodedBatch(Stored):
             f: i for i, f in enumerate(dict.fromkeys(e.fingerprint for e in encodings))
         }
         has_adapters = any(e.adapter for e in encodings)
+        has_callers_ids = "" in fingerprint_index
         return cls(
             np.concatenate(ids, dtype=np.int32) if ids else np.zeros(0, np.int32),
             offsets,
@@ -515,12 +517,13 @@ class EncodedBatch(Stored):
             tuple(fingerprint_index),
             np.array([fingerprint_index[e.fingerprint] for e in encodings], np.int32),
             tuple(e.adapter for e in encodings) if has_adapters else (),
-            tuple(e.n_padding for e in encodings) if has_adapters else (),
+            tuple(e.n_padding for e in encodings) if has_adapters or has_callers_ids else (),
         )
 
     def encodings(self) -> list[Encoding]:
         """Return the sequences as views of the flat arrays, without copying the ids."""
         bounds = self.offsets_N1.tolist()
+        unreported = UNKNOWN_PADDING if self.adapters or "" in self.fingerprints else 0
         return [
             Encoding(
                 self.input_ids_T[start:end],
@@ -539,7 +542,7 @@ class EncodedBatch(Stored):
                 self.truncated_N.tolist(),
                 self.fingerprint_N.tolist(),
                 self.adapters or [""] * len(self),
-                self.n_padding or [UNKNOWN_PADDING if self.adapters else 0] * len(self),
+                self.n_padding or [unreported] * len(self),
                 strict=True,
             )
         ]

@@ -63,7 +63,8 @@ class ScorerIdentity:
     @classmethod
     def from_score(cls, score: Score) -> Self:
         """Return the identity of the model that produced `score`, without components."""
-        named = score.model, score.revision, score.numerics, score.scoring_version
+        version = get_scoring_version(score.revision, score.scoring_version)
+        named = score.model, score.revision, score.numerics, version
         return cls(*named, score.encoder, score.head_settings)
 
     @classmethod
@@ -119,10 +120,13 @@ class ScorerIdentity:
 
     def check_version(self, score: Score) -> None:
         """Raise ConfigError if `score` comes from another version of the scoring code."""
-        if score.scoring_version != self.scoring_version:
+        # A sample that no model has scored, or an earlier client actor, has the general version.
+        revision = score.revision if score.model else self.revision
+        version = get_scoring_version(revision, score.scoring_version)
+        if version != self.scoring_version:
             raise ConfigError(
                 f"the service changed from scoring version {self.scoring_version} to "
-                f"{score.scoring_version} during this run, which means that it now runs a release "
+                f"{version} during this run, which means that it now runs a release "
                 "that computes some rewards differently; run the command again to use the new "
                 "version"
             )

@@ -92,6 +92,11 @@ def claim(
         changed = [
             how for key, how in other if not any(f"{key}.".startswith(f"{f}.") for f in free)
         ]
+        if changed and _has_reread_component(manifest, made_from):
+            raise ConfigError(
+                f"{folder} holds a run that read an adapter at another token than the one at "
+                f"which it was trained, so this command cannot continue it; {instead}"
+            )
         if changed:
             raise ConfigError(
                 f"{folder} holds a run with another {', '.join(changed)}, so this command cannot "
@@ -172,6 +177,15 @@ def _is_reread(key: str, stored: Any, now: Any) -> bool:
     if not key.endswith(".revision") or key.startswith("component_models."):
         return False
     return bool(stored == str(now).replace(OWN_PAD_TAG, ""))
+
+
+def _has_reread_component(stored: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+    before = stored.get("component_models", {})
+    return any(
+        before[name]["revision"] == model["revision"].replace(OWN_PAD_TAG, "")
+        for name, model in now.get("component_models", {}).items()
+        if name in before and OWN_PAD_TAG in model["revision"]
+    )
 
 
 def finished(folder: Path) -> int:

@@ -38,6 +38,10 @@ class ChatEnd:
         """Return how many of a chat's last tokens a head skips if its pad token is `pad_id`."""
         return len(self.ids) - 1 - find_last_non_padding(self.ids, pad_id)
 
+    def is_open(self, ids: TokenIds) -> bool:
+        """Return whether a chat closes with EOS, or EOS and a newline, and `ids` do not."""
+        return self.eos_id in self.ids[-2:] and self.eos_id not in ids[-2:].tolist()
+
 
 @dataclass(frozen=True, slots=True)
 class TrainedPadding:
@@ -59,9 +63,10 @@ class TrainedPadding:
 
     def trim(self, ids: TokenIds) -> TokenIds:
         """Remove the final padding. A caller may pad with the base's token or the adapter's."""
-        ends_texts = self.base_pad_id == self.end.eos_id
-        n_kept = self.end.count_skipped(self.base_pad_id) or int(ends_texts)
         n_tokens = find_last_non_padding(ids, self.base_pad_id) + 1
+        n_kept = self.end.count_skipped(self.base_pad_id)
+        if self.base_pad_id == self.end.eos_id and self.end.is_open(ids[:n_tokens]):
+            n_kept = max(n_kept, 1)  # The first EOS ends the turn, and is no padding.
         ids = ids[: n_tokens + n_kept] if n_tokens else ids[:0]
         return ids[: find_last_non_padding(ids, self.pad_id) + 1]
 

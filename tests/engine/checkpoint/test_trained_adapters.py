@@ -16,7 +16,11 @@ from transformers import AutoTokenizer
 from cluster import OfflineScorer, rewards_of
 from cluster.doctor import model_checks
 from cluster.engine.parity import verify
-from cluster.errors import InvalidInput, ModelRefused
+from cluster.errors import ConfigError, InvalidInput, ModelRefused
+from cluster.offline.identity import ScorerIdentity
+from cluster.offline.manifest import claim
+from cluster.serving.replica.replica import validate_batch
+from cluster.serving.scoring.composite_call import NO_MODEL_SCORE
 from cluster.types import SCORING_VERSION, EncodedBatch
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
@@ -115,6 +119,49 @@ def test_every_input_is_read_as_in_training(train, load, caplog, pad_token, base
     assert (turns.scoring_version != SCORING_VERSION) == is_moved
     assert isinstance(score([[tokenizer.pad_token_id]])[0], InvalidInput)
     assert not list_warnings(caplog)
+
+
+def test_eos_is_padding_only_after_the_end_of_the_turn(train, load):
+    run = train(SPARE, template="qwen")
+    eos_id = AutoTokenizer.from_pretrained(run.adapter).eos_token_id
+    edit_config(run.base, pad_token_id=eos_id)
+    padded = [[*ids, eos_id, eos_id] for ids in tokenize(run)]
+    without_newline = [ids[:-1] for ids in tokenize(run)]
+
+    score = load(run)
+
+    assert rewards_of(score(padded)) == run.rewards
+    assert rewards_of(score(without_newline)) == score_last_tokens(run, without_newline)
+
+
+def test_a_run_has_one_scoring_version_with_rule_only_routes_and_earlier_actors(train, load):
+    [score] = load(train())(CHATS[:1])
+    from_earlier_actor = replace(score, scoring_version=SCORING_VERSION)
+
+    identity = ScorerIdentity.from_score(from_earlier_actor)
+
+    assert identity == ScorerIdentity.from_score(score)
+    for each in (score, from_earlier_actor, NO_MODEL_SCORE):
+        identity.check(each)
+
+
+def test_a_run_whose_component_was_read_at_another_token_says_so(tmp_path):
+    claim(tmp_path, {"component_models": {"style": {"revision": "a+b"}}})
+
+    with pytest.raises(ConfigError, match="read an adapter at another token"):
+        claim(tmp_path, {"component_models": {"style": {"revision": "a.own-pad+b"}}})
+
+
+def test_a_replica_rejects_ids_that_an_earlier_client_has_trimmed_for_the_base(train):
+    run = train()
+    scorer = OfflineScorer.load(configure(run.adapter))
+    sent = EncodedBatch.from_encodings(scorer.encode(tokenize(run)))
+    from_earlier_client = replace(sent, n_padding=())
+
+    rebatched = EncodedBatch.from_encodings(from_earlier_client.encodings())
+
+    assert not validate_batch(sent, scorer.info)
+    assert len(validate_batch(rebatched, scorer.info)) == len(CHATS)
 
 
 def test_a_missing_token_is_restored_for_a_client_of_any_release(train):
