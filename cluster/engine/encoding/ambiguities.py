@@ -25,6 +25,7 @@ from cluster.engine.checkpoint.model_files import (
     find_base_model,
     is_encoder,
     read_config_json,
+    resolve_snapshot,
     select_tokenizer_source,
 )
 from cluster.engine.encoding.encoder import ChatEncoder
@@ -38,7 +39,7 @@ def warn_about_ambiguities(
 ) -> None:
     """Log each result of `list_ambiguities`."""
     for ambiguity in list_ambiguities(encoder, config, adapter):
-        log.warning("%s", ambiguity)
+        log.warning("The rewards may differ from those of training. %s", ambiguity)
 
 
 def list_ambiguities(
@@ -81,13 +82,19 @@ def _check_padding(
         return  # The trainer has saved the config that it used.
     last, pad = encoder.decode_tokens([end.ids[-1], likely])
     now, other = ("before", "at") if end.count_skipped(used) else ("at", "before")
-    yield (
+    message = (
         f"The files of {trained.model!r} do not show at which token it was trained. Its reward is "
         f"read {now} a chat's final {last}. If training padded with {pad}, as TRL and ms-swift "
         f'would, it must be read {other} that token: set "pad_token_id": {likely} in the '
         f"config.json of {full_model.model!r}. If the present reading is right, set "
         f'"{ENDING_KEY}": "{input_format.ending}" there.'
     )
+    if adapter:
+        message += " That file also applies to the base model and its other adapters."
+    snapshot = resolve_snapshot(trained)
+    if snapshot and snapshot.problem and trained != full_model:
+        message += " The cache may lack its trainer's files, so first load it once with Hub access."
+    yield message
 
 
 def _check_bos(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig) -> Iterator[str]:
