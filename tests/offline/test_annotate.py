@@ -225,6 +225,9 @@ def test_a_block_outlasts_three_dead_workers_and_finished_rows_are_kept(
             if len(os.listdir(tmp_path / "deaths")) == 1:
                 self.die()
 
+        def ready(self):
+            pass
+
         def annotate(self, block):
             if block[0][0] > 1 and len(os.listdir(tmp_path / "deaths")) < n_deaths:
                 # Ray sends results in the background, so dying sooner could cost the first block.
