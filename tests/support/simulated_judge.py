@@ -125,14 +125,20 @@ class SimulatedJudge:
             await ComponentCall(plan, components, budgets, questions, options, take).run()
             self.elapsed_s, self.bottlenecks = self.now, components.list_bottlenecks()
 
-        async def render_here(function):
-            return function()
-
-        random.seed(self.seed)
-        with (
-            virtual_time(),
-            patch.object(JudgeClient, "_post", lambda _, request: self.post(request)),
-            patch.object(asyncio, "to_thread", render_here),  # A thread would vary the order.
-        ):
-            asyncio.run(run())
+        simulate(run, self.post, self.seed)
         return others
+
+
+def simulate(main, post, seed=0):
+    """Return the result of `main()` in virtual time, with `post` as every judge's server."""
+
+    async def render_here(function):
+        return function()
+
+    random.seed(seed)
+    with (
+        virtual_time(),
+        patch.object(JudgeClient, "_post", lambda _, request: post(request)),
+        patch.object(asyncio, "to_thread", render_here),  # A thread would vary the order.
+    ):
+        return asyncio.run(main())
