@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import math
 import os
-import re
 import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from cluster._moved import moved_names
 from cluster.data.calls_in_flight import copy_calls_in_flight, has_calls_in_flight
+from cluster.data.failure_kinds import Failure, classify, is_report_of
 from cluster.errors import (
     ConfigError,
     EmptyInput,
@@ -27,7 +28,6 @@ from cluster.errors import (
     NotFinite,
     RewardError,
     ScoringFailed,
-    TooLong,
     error_of,
 )
 from cluster.types import Component, Score
@@ -41,19 +41,20 @@ MIN_SAMPLES = 32
 
 A shorter run of failures may come from the responses to a single hard prompt.
 """
-UNFINISHED_REASONING = "the response ends in its reasoning"
-"""Begins the error of `answer_only`. Hard prompts cause it in whole groups, without any fault."""
-TIMED_OUT = "the rule or function returned no result within"
-"""Begins the error of a timeout, which is the sample's fault only after controls have passed."""
-LONE_MEMBER = "every other response of the group failed"
+
+__getattr__ = moved_names(
+    __name__,
+    dict.fromkeys(
+        ("LONE_MEMBER", "TIMED_OUT", "UNFINISHED_REASONING"), "cluster.data.failure_kinds"
+    ),
+)
 
 
 def comes_with_length(error: RewardError) -> bool:
     """Return whether `error` is typical of the longest responses, which arrive together."""
     if not error.sample_fault:
         return False
-    causes = (TIMED_OUT, LONE_MEMBER)
-    return error.code == TooLong.code or any(cause in error.message for cause in causes)
+    return classify(error) in (Failure.TOO_LONG, Failure.TIMEOUT, Failure.LONE_MEMBER)
 
 
 class CircuitBreaker:
@@ -113,7 +114,7 @@ class CircuitBreaker:
             if error and comes_with_length(error):
                 if not error.limit_was_met:
                     overlong.append(i)
-            elif not error or UNFINISHED_REASONING not in error.message:
+            elif classify(error) is not Failure.UNFINISHED_REASONING:
                 failures[i] = error is not None
         reason = self.record(list(failures.values()))
         refused = {i: reason for i, has_failed in failures.items() if has_failed and reason}
@@ -155,20 +156,6 @@ def component_error(component: Component) -> RewardError:
     return error_of(component.code, component.message, component.sample_fault)
 
 
-_UNFLAGGED_SAMPLE_FAULTS = re.compile(
-    "(?:"
-    "the conversation is empty; give at least one message"
-    "|this is not valid Unicode: replace it, for instance by text.encode.*decode\\(\\)"
-    "|outside the model's vocabulary of \\d+; remove .* from it"
-    "|(?:cannot keep as text|one of the template's own tokens); remove it, or send token ids"
-    "|scores the steps of an answer, and this one has none: end each step .*"
-    "|its start was cut, so set max_tokens higher"
-    ")\\Z"
-)
-"""How release fffa6e9 words the invalid inputs that a sample causes.
-
-Its errors have no `sample_fault`, and nothing else in them tells that release from later ones.
-"""
 _SINGLE_SAMPLE_CODES = (InvalidInput.code, EmptyInput.code, NotApplicable.code, NotFinite.code)
 """Errors that come from one sample's content. A missing field or adapter has another code."""
 _FUNCTION_SOURCES = ("rule ", "call ")
@@ -176,9 +163,7 @@ _FUNCTION_SOURCES = ("rule ", "call ")
 
 def is_sample_fault(error: RewardError) -> bool:
     """Return whether the sample caused `error`, which a service of any release may have sent."""
-    return error.sample_fault or (
-        error.code == InvalidInput.code and bool(_UNFLAGGED_SAMPLE_FAULTS.search(error.message))
-    )
+    return error.sample_fault or classify(error) is Failure.UNFLAGGED_SAMPLE_FAULT
 
 
 def find_working_functions(results: Sequence[Score | RewardError]) -> set[str]:
@@ -215,7 +200,7 @@ def find_wider_fault(
             or cause.code in _SINGLE_SAMPLE_CODES
             or (cause.code == ScoringFailed.code and part in working)
         ):
-            if error.message.endswith(cause.message) and error.code == cause.code:
+            if is_report_of(error, cause):
                 return error
             cause = error_of(cause.code, f"reward {part!r}: {cause.message}", False)
             return cause.made_of(error.components)

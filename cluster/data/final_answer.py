@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.data.converter import SET_POLICY
-from cluster.data.failures import UNFINISHED_REASONING
+from cluster.data.failure_kinds import UNFINISHED_REASONING
 from cluster.data.response import move_prefill, split_reasoning
 from cluster.data.sample import Reading, Sample
 from cluster.errors import IncompleteInput, InvalidInput

@@ -6,7 +6,7 @@ from collections.abc import Hashable, Sequence
 from statistics import fmean
 
 from cluster.config.rules import ResponsePart
-from cluster.data.failures import LONE_MEMBER
+from cluster.data.failure_kinds import LONE_MEMBER
 from cluster.data.response import Response
 from cluster.errors import IncompleteInput, RewardError, ScoringFailed, error_of
 from cluster.rewards.rules import select_part

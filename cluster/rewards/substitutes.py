@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 
-from cluster.data.failures import UNFINISHED_REASONING
-from cluster.errors import RewardError, TooLong
+from cluster.data.failure_kinds import Failure, classify
+from cluster.data.failures import component_error
+from cluster.errors import RewardError
 from cluster.rewards.effect import TOTAL, Sums
-from cluster.types import Component, Score
+from cluster.types import Score
 
 MAX_SHARE = 0.1
 MIN_RESULTS = 8
@@ -41,7 +42,7 @@ class SubstituteCounts:
     def add(self, result: Score | RewardError) -> None:
         for name, component in result.components.items():
             is_substituted = component.substitute is not None
-            self._count(name, component if is_substituted else None)
+            self._count(name, component_error(component) if is_substituted else None)
         if isinstance(result, RewardError) and result.sample_fault:
             self._count(TOTAL, result)
         elif TOTAL not in result.components:
@@ -50,14 +51,15 @@ class SubstituteCounts:
     def to_sums(self) -> Sums:
         return {name: dict(counts) for name, counts in self._counts.items()}
 
-    def _count(self, name: str, failure: Component | RewardError | None) -> None:
+    def _count(self, name: str, failure: RewardError | None) -> None:
         counts = self._counts[name]
         counts["n_results"] += 1
         if failure is None:
             return
-        if UNFINISHED_REASONING in failure.message:
+        kind = classify(failure)
+        if kind is Failure.UNFINISHED_REASONING:
             counts["n_unfinished"] += 1
-        elif failure.code == TooLong.code:
+        elif kind is Failure.TOO_LONG:
             counts["n_overlong"] += 1
         else:
             counts["n_other"] += 1

@@ -10,7 +10,7 @@ from support.http import made_score
 from cluster import rewards_of
 from cluster.data.failures import CircuitBreaker
 from cluster.engine.batch_scorer import _build_out_of_memory_error
-from cluster.errors import ConfigError, NotFinite, ScoringFailed, TooLong
+from cluster.errors import ConfigError, InvalidInput, NotFinite, ScoringFailed, TooLong
 from cluster.integrations.policy_text import score_samples_async
 from cluster.rewards.groups import make_lone_member_error
 from cluster.rewards.workers.main import make_timeout_error
@@ -100,3 +100,24 @@ async def test_the_calls_of_a_slower_reward_do_not_hide_that_nothing_fits():
     await run_step()
     with pytest.raises(TooLong, match="no substitute is used"):
         await run_step()
+
+
+UNCOUNTED = [InvalidInput("the response ends in its reasoning"), *LATE[1:]]
+
+
+@pytest.mark.parametrize("cause", UNCOUNTED)
+def test_a_quoted_message_does_not_disable_the_breaker(cause):
+    error = ScoringFailed(f"reward 'style': the judge's last reply was 'Hm': {cause.message}")
+
+    with pytest.raises(ScoringFailed, match="no substitute is used"):
+        rewards_of([GOOD] + [error] * 200, failed=-1)
+
+
+@pytest.mark.parametrize("cause", UNCOUNTED)
+@pytest.mark.parametrize(
+    "prefix", ["assistant turn 2: reward 'a': ", "reward 'a': its `when` needs the reward 'b': "]
+)
+def test_a_cause_is_recognized_behind_the_prefixes_of_the_service(cause, prefix):
+    error = type(cause)(prefix + cause.message).blame_sample()
+
+    assert rewards_of([GOOD] + [error] * 200, failed=-1) == [1] + [-1] * 200

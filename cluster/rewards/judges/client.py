@@ -1,4 +1,4 @@
-"""The chat completions client of a judge: retries, provider errors and outage detection.
+"""The chat completions client of a judge: requests, retries and outage detection.
 
 The `openai` package is not used because it retries an exhausted quota, and because its requests do
 not share backoff or outage state. A credential never appears in an error.
@@ -10,101 +10,61 @@ import asyncio
 import json
 import math
 import random
-import re
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from email.utils import parsedate_to_datetime
-from typing import Any, NamedTuple
+from typing import Any
 
 import aiohttp
 
+from cluster._moved import moved_names
 from cluster.config.judges import JudgeConfig
 from cluster.data.images import add_subtype
 from cluster.data.media import without_media
-from cluster.errors import ConfigError, NotReady, RewardError, ScoringFailed, TooLong
+from cluster.errors import NotReady, RewardError, TooLong
 from cluster.rewards.capacity import Capacity, Ticket
 from cluster.rewards.judges.endpoint import JudgeEndpoint
 from cluster.rewards.judges.quota import QuotaReports
+from cluster.rewards.judges.replies import (
+    Completion,
+    asks_for_renamed_limit,
+    blame_config,
+    count_generated,
+    get_effective_status,
+    is_account_error,
+    is_retryable,
+    is_truncated,
+    parse_retry_after,
+    raise_request_error,
+    read_completion,
+    reports_no_quota,
+)
 from cluster.rewards.judges.reply_timer import ReplyTimer
 from cluster.rewards.judges.slots import Slots
 from cluster.types import Message
 
 MAX_BODY_BYTES = 4 * 2**20
 """The most bytes that are read of a judge server's response body."""
-MAX_PAUSE_S = 60.0
-"""The longest `Retry-After` that is honoured."""
 FIRST_PAUSE_S = 0.5
 """The delay before the first retry of a judge request. It doubles with each retry, up to 16 s."""
 TOP_LOGPROBS = 20
 """The default number of likeliest tokens per position, and the limit of OpenAI and vLLM."""
 COOLDOWN_S = 5.0
 """Seconds for which new requests fail immediately after a judge's server is found unresponsive."""
-MIN_CONTEXT_TOKENS = 256
-"""The smallest `prompt_tokens` in a judge's reply that can indicate a truncated prompt.
-
-No judge has a smaller context window, so a lower count is probably a placeholder.
-"""
-TOO_LONG_REMEDY = (
-    "the prompt is too long for the judge, so shorten the sample or increase the judge's context "
-    "length"
-)
 
 PROBE = "Reply with OK."
 """The prompt that shows whether a server that has long been silent still works."""
-
-_RETRYABLE_STATUSES = (408, 409, 425, 429)
-_NORMAL_FINISH_REASONS = ("stop", "eos", "eos_token", "stop_sequence", "end_turn", "complete")
-_CUT_OFF_FINISH_REASONS = ("length", "model_length", "max_tokens")
-_EARLY_FINISH_REASONS = (*_CUT_OFF_FINISH_REASONS, "content_filter", "refusal", "tool_calls")
-_SERVER_FINISH_REASON = re.compile(
-    r"abort|error|fail|cancel|interrupt|preempt|shutdown|resource|capacity|overload|unavailable"
-    r"|time.?out"
-)
-_NO_QUOTA = re.compile(r"insufficient[_ ](quota|balance|credits)|credit balance is too low", re.I)
-_CONTENT_FILTERED = re.compile(
-    r'"code":\s*"(content_filter|content_policy_violation|invalid_prompt)"'
-)
-_CONTEXT_OVERFLOW = re.compile(
-    r"context_length_exceeded|(maximum|model's) (context|model|prompt) length"
-    r"|(prompt|input) is too long"
-    r"|exceeds the (available context size|context (window|length)|maximum number of tokens)"
-    r"|maximum allowed (input )?length|range of input length|inputs` (tokens \+|must have less)",
-    re.I,
-)
-_AT_LEAST_ONE_TOKEN = re.compile(r"\b[A-Za-z]+\b|\d{1,3}|[\u3040-\u9fff]{1,3}")
 
 RecordUsage = Callable[[int, int], None]
 """A metrics callback for each reply of a judge: (prompt tokens, completion tokens)."""
 
 
-class Completion(NamedTuple):
-    """The parsed reply to one chat completions request.
-
-    Attributes:
-        text: The generated text, or "" if generation did not end normally.
-        server_fault: Whether the server aborted generation or sent a malformed body.
-        excerpt: A description of the reply for error messages.
-        logprobs: The reply's tokens with their log-probabilities, if the server sent them.
-        prompt_tokens: The length of the prompt, or 0 if the server did not report it.
-        is_rejected: Whether the server refused the request, for a reason that may be either the
-            prompt or the configuration.
-        is_cut_off: Whether the reply reached the token limit.
-        is_abandoned: Whether the reply did not end in time, although the server answered others.
-        is_unexplained: Whether it ended for a reason that may be either the prompt or the server.
-        message_hash: Equal for equal replies, whether or not they ended normally.
-    """
-
-    text: str
-    server_fault: bool
-    excerpt: str
-    logprobs: Any = None
-    prompt_tokens: int = 0
-    is_rejected: bool = False
-    is_cut_off: bool = False
-    is_abandoned: bool = False
-    is_unexplained: bool = False
-    message_hash: int = 0
+__getattr__ = moved_names(
+    __name__,
+    dict.fromkeys(
+        ("MAX_PAUSE_S", "MIN_CONTEXT_TOKENS", "TOO_LONG_REMEDY"), "cluster.rewards.judges.replies"
+    ),
+)
 
 
 class JudgeClient:
@@ -190,7 +150,7 @@ class JudgeClient:
                 self._capacity.note_rejection(ticket)
                 cause = type(error).__name__
             else:
-                status, self.last_failure = _get_effective_status(status, body), ""
+                status, self.last_failure = get_effective_status(status, body), ""
                 if status == 200:
                     completion = self._parse_completion(body, prompt, ticket.sent_at)
                     if completion.server_fault:
@@ -198,7 +158,7 @@ class JudgeClient:
                     else:
                         self._capacity.note_success(ticket, self._slots.has_waiting)
                     return completion
-                if "max_tokens" in request and re.search(r"(?i)use\W+max_completion_tokens", body):
+                if "max_tokens" in request and asks_for_renamed_limit(body):
                     self._options.pop("max_tokens", None)
                     self._options.setdefault("max_completion_tokens", request["max_tokens"])
                     continue
@@ -206,16 +166,16 @@ class JudgeClient:
                 is_throttled = self._is_throttled(status, headers, body)
                 if not is_throttled:
                     self._raise_known_error(status, body, message, prompt)
-                    if status < 500 and status not in _RETRYABLE_STATUSES:
+                    if not is_retryable(status):
                         return Completion("", False, message, is_rejected=True)
                 if headers.get("x-should-retry") == "false":
                     raise NotReady(message)
                 self._capacity.note_rejection(ticket)
-                resume_at = time.monotonic() + _parse_retry_after(headers)
+                resume_at = time.monotonic() + parse_retry_after(headers)
                 self._paused_until = max(self._paused_until, resume_at)
                 cause = f"status {status}: {self._quote(body)}"
             self.last_failure = f"{self.name} gave no completion ({cause.partition(':')[0]})"
-            if _NO_QUOTA.search(cause):
+            if reports_no_quota(cause):
                 self.last_failure += ", and reports an exhausted quota"
             now, pause = time.monotonic(), backoff * random.uniform(0.5, 1.0)
             if now < self._no_retries_until or max(now + pause, self._paused_until) >= deadline:
@@ -281,7 +241,7 @@ class JudgeClient:
             return False
         if status != 429 and not (status == 402 and has_delay):
             return False
-        return not (_NO_QUOTA.search(body) and self._quota.confirm(self._timer.replied_at))
+        return not (reports_no_quota(body) and self._quota.confirm(self._timer.replied_at))
 
     def _give_up(self, cause: str, deadline: float, cooldown_s: float = 0.0) -> NotReady:
         """Return the error for a request that has run out of time or retries.
@@ -301,27 +261,12 @@ class JudgeClient:
         return error
 
     def _raise_known_error(self, status: int, body: str, message: str, prompt: str) -> None:
-        rejected = blame_config(message)
-        may_quote_prompt = status in (400, 403, 422) and _NO_QUOTA.search(prompt)
-        if status in (401, 402, 404) or (_NO_QUOTA.search(body) and not may_quote_prompt):
+        if is_account_error(status, body, prompt):
+            rejected = blame_config(message)
             self._outage = time.monotonic(), rejected
             raise rejected
         budget = self._options.get("max_completion_tokens", self._options.get("max_tokens"))
-        # Without a limit, older vLLM versions give the reply what the prompt leaves of the context.
-        no_room = budget is None and "max_tokens must be at least 1" in body
-        overflows = no_room or _CONTEXT_OVERFLOW.search(body)
-        if status == 413 or (status in (400, 422, 500) and overflows):
-            context = re.search(r"(?:context length (?:is|of)(?: only)?|must be <=) (\d+)", body)
-            if context and isinstance(budget, int) and budget >= int(context[1]):
-                raise ConfigError(
-                    f"{message}; the token limit for the judge's reply fills its whole context, so "
-                    "lower max_tokens or max_completion_tokens in judge.options"
-                )
-            raise TooLong(f"{message}; {TOO_LONG_REMEDY}")
-        if status == 400 and _CONTENT_FILTERED.search(body):
-            raise ScoringFailed(message).blame_sample()
-        if status < 400:
-            raise rejected
+        raise_request_error(status, body, message, budget)
 
     async def _post(self, request: dict[str, Any]) -> tuple[int, Mapping[str, str], str]:
         if self._session is None:
@@ -345,39 +290,14 @@ class JudgeClient:
             return response.status, response.headers, body.decode(errors="replace")
 
     def _parse_completion(self, body: str, prompt: str, sent_at: float) -> Completion:
-        try:
-            reply = json.loads(body)
-            choice = reply["choices"][0]
-            finish = (choice.get("finish_reason") or "stop").lower()
-            # A filter may leave out the message, and say so in the finish reason.
-            message = (choice.get("message") or {}) if finish != "stop" else choice["message"]
-            text = message.get("content") or ""
-            if not isinstance(text, str):
-                text = "".join(part["text"] for part in text if part["type"] == "text")
-        except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
-            return Completion("", True, self._quote(body))
-        n_tokens = self._record_usage(reply.get("usage"), prompt)
-        if _SERVER_FINISH_REASON.search(finish) or choice.get("error"):
-            return Completion("", True, f"finish_reason {self._quote(finish)}")
-        self._timer.note_reply(sent_at, _count_generated(reply.get("usage")))
+        completion, usage = read_completion(body, self._quote)
+        n_tokens = 0 if usage is None else self._record_usage(usage, prompt)
+        if completion.server_fault:
+            return completion
+        self._timer.note_reply(sent_at, count_generated(usage))
         self._no_retries_until = -math.inf
         self._outage = None
-        excerpt = f"{self._quote(text or body)} with finish_reason {self._quote(finish)}"
-        logprobs = choice.get("logprobs")
-        tokens = logprobs.get("content") if isinstance(logprobs, dict) else None
-        # A label alone, as with `max_tokens: 1`, is a complete reply.
-        is_one_token = finish == "length" and isinstance(tokens, list) and len(tokens) == 1
-        is_complete = is_one_token or finish in _NORMAL_FINISH_REASONS
-        return Completion(
-            text if is_complete else "",
-            False,
-            excerpt,
-            tokens,
-            n_tokens,
-            is_cut_off=finish in _CUT_OFF_FINISH_REASONS,
-            is_unexplained=finish not in _NORMAL_FINISH_REASONS + _EARLY_FINISH_REASONS,
-            message_hash=hash(repr(message)),
-        )
+        return completion._replace(prompt_tokens=n_tokens)
 
     def _record_usage(self, usage: Any, prompt: str) -> int:
         """Report the token counts, and return the prompt's if it can be trusted, or else 0."""
@@ -400,11 +320,6 @@ class JudgeClient:
         return repr(self._endpoint.scrub(text)[:300])
 
 
-def blame_config(rejection: str) -> ConfigError:
-    """Return the error for a rejection that the prompt did not cause."""
-    return ConfigError(f"{rejection}; check the judge's url, model, key, quota and options")
-
-
 def _to_openai_message(message: Message) -> Mapping[str, Any]:
     """Return `message` with its images as parts, and its calls' arguments as JSON text."""
     if images := message.get("images"):
@@ -424,47 +339,3 @@ def _to_openai_message(message: Message) -> Mapping[str, Any]:
 
     calls = message.get("tool_calls")
     return {**message, "tool_calls": [*map(convert, calls)]} if calls else message
-
-
-def is_truncated(prompt: str, prompt_tokens: int) -> bool:
-    """Return whether the judge server appears to have truncated `prompt`.
-
-    That is the case if `prompt_tokens`, the count that it reports, is clearly below the number of
-    words in the prompt.
-    """
-    if prompt_tokens < MIN_CONTEXT_TOKENS:
-        return False
-    n_words = max(len(prompt.split()), len(_AT_LEAST_ONE_TOKEN.findall(prompt)))
-    return prompt_tokens < 0.9 * n_words
-
-
-def _count_generated(usage: Any) -> int:
-    """Return the number of tokens in a reply, or 0 if the server does not report it."""
-    try:
-        return int(usage["completion_tokens"])
-    except (KeyError, TypeError, ValueError, OverflowError):
-        return 0
-
-
-def _get_effective_status(status: int, body: str) -> int:
-    """Return the HTTP status, or the status of an error that a 200 response holds in its body.
-
-    Gateways report a failure this way if they have already sent the status line.
-    """
-    with suppress(ValueError, TypeError, LookupError, RecursionError):
-        if status == 200 and '"error"' in body and (error := json.loads(body)["error"]):
-            code = str(error.get("code")) if isinstance(error, dict) else ""
-            if re.fullmatch(r"[45]\d\d", code):
-                return int(code)
-            return 400 if "invalid_request" in body or _CONTENT_FILTERED.search(body) else 500
-    return status
-
-
-def _parse_retry_after(headers: Mapping[str, str]) -> float:
-    seconds = 0.0
-    with suppress(KeyError, ValueError, OverflowError):
-        seconds = parsedate_to_datetime(headers["retry-after"]).timestamp() - time.time()
-    for name, unit in (("retry-after", 1.0), ("retry-after-ms", 0.001)):
-        with suppress(KeyError, ValueError):
-            seconds = float(headers[name]) * unit
-    return min(MAX_PAUSE_S, max(0.0, seconds))

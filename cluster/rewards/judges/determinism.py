@@ -5,7 +5,7 @@ Batching can change even greedy replies, so only the server's own repetitions co
 
 from __future__ import annotations
 
-from cluster.rewards.judges.client import Completion
+from cluster.rewards.judges.replies import Completion
 
 MIN_REPETITIONS = 64
 """How many cut-off replies must recur. Some do by chance, above all if the reasoning is hidden."""

@@ -10,7 +10,8 @@ from dataclasses import replace
 
 from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError, RewardError
-from cluster.rewards.judges.client import JudgeClient, RecordUsage, blame_config
+from cluster.rewards.judges.client import JudgeClient, RecordUsage
+from cluster.rewards.judges.replies import blame_config
 from cluster.rewards.judges.reply_tokens import SPACES, make_split_label_error
 
 STARTUP_TIMEOUT_S = 10.0

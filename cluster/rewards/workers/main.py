@@ -24,7 +24,7 @@ from typing import Any
 import psutil
 
 from cluster.config import RewardConfig, RuleConfig
-from cluster.data.failures import TIMED_OUT
+from cluster.data.failure_kinds import BEHIND_GATEWAY, OUT_OF_MEMORY, RAISED, TIMED_OUT
 from cluster.data.response import Response
 from cluster.errors import (
     ConfigError,
@@ -41,20 +41,12 @@ from cluster.rewards.functions.user_modules import is_user_file
 from cluster.rewards.rules import make_rule
 from cluster.rewards.workers.result_pipe import send_result
 
-RAISED = "it raised {}; the log of the deployment Rewards says more"
-"""The error message for a reward function that raised; `{}` is the exception's class name.
-
-Scored output files store this text, and a resumed run must reproduce it, so do not reword it.
-"""
-OUT_OF_MEMORY = "the rule or function exceeded its memory limit (`memory_mib`)"
 MAX_BATCH = 64
 """The maximum number of responses that a process has at once."""
 PR_SET_PDEATHSIG = 1
 CONNECTION_ERRORS = (ConnectionRefusedError, ConnectionResetError, ConnectionAbortedError, gaierror)
 BUSY_STATUSES = (429, 503)
 GATEWAY_STATUSES = (502, 504)
-BEHIND_GATEWAY = " (HTTP status 502 or 504)"
-"""Ends the message of an outage that the response itself may cause, as an endless program does."""
 IndexedResult = tuple[int, float | RewardError | None]
 """A pair of a response's index in its batch and its result. The result is a reward, an error, or
 None if an async reward function timed out or was cancelled."""

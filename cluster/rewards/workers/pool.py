@@ -7,8 +7,7 @@ other responses.
 An async function first tries each response in a `SharedWorker`, beside those of other calls. The
 pool's threads get only the responses that failed there, so a diagnosis delays nobody else.
 
-To decide whether a response caused a failure, the pool runs the function on other responses
-that should succeed (`controls.py`). If they fail too, the failure is an outage.
+`cluster.rewards.blame` decides whether a response caused a failure.
 """
 
 from __future__ import annotations
@@ -19,33 +18,31 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from itertools import groupby, takewhile
+from itertools import groupby
 from threading import Event, local
 
+from cluster._moved import moved_names
 from cluster.data.response import Response
-from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, ScoringFailed
+from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError
 from cluster.rewards.backlog import Backlog
+from cluster.rewards.blame.controls import Controls
+from cluster.rewards.blame.functions import FunctionBlame, Suspects, needs_controls
+from cluster.rewards.blame.gateway import GatewayCheck, Scorers, is_gateway_error
 from cluster.rewards.capacity import Capacity
 from cluster.rewards.functions.sources import Sources, digest_sources
-from cluster.rewards.workers.controls import Controls
-from cluster.rewards.workers.gateway import GatewayCheck, Scorers, is_gateway_error
 from cluster.rewards.workers.growing import GrowingExecutor
 from cluster.rewards.workers.limits import FirstCall
 from cluster.rewards.workers.machine import WorkerBudget
-from cluster.rewards.workers.main import MAX_BATCH, OUT_OF_MEMORY, RAISED, WorkerConfig
+from cluster.rewards.workers.main import MAX_BATCH, WorkerConfig
 from cluster.rewards.workers.process import Result, WorkerProcess
 from cluster.rewards.workers.shared import SharedWorker
 
-UNTESTED_CONTROLS = 3
-"""How many other responses of a batch to try when a reward function hangs or crashes on one.
-
-If they all fail too, the cause is an outage. This applies only until the first success, because
-responses that are known to work are tried from then on.
-"""
-NEUTRAL_TEXT = "0"
-"""The response text that tests whether a function works, if no other response is available."""
-
-VALUE_ERROR = RAISED.format("ValueError")
+__getattr__ = moved_names(
+    __name__,
+    dict.fromkeys(
+        ("NEUTRAL_TEXT", "UNTESTED_CONTROLS", "VALUE_ERROR"), "cluster.rewards.blame.functions"
+    ),
+)
 
 
 class _Call(Event):
@@ -97,8 +94,8 @@ class WorkerPool:
         self.backlog = Backlog()
         self._n_batches = 0
         self._local = local()
-        self._failed_controls: list[Response] = []
         self._controls = Controls()
+        self._blame = FunctionBlame(self._controls, is_rule=config.rule is not None)
         self._gateway = GatewayCheck(self._controls)
 
     @property
@@ -176,7 +173,7 @@ class WorkerPool:
         self, responses: Sequence[Response], deadline: float | None, call: _Call
     ) -> list[Result]:
         results = await self._try_shared(responses, deadline) if self._shared else {}
-        if len(results) == len(responses) and not any(map(_needs_controls, results.values())):
+        if len(results) == len(responses) and not any(map(needs_controls, results.values())):
             return [results[i] for i in range(len(responses))]
         if self._shared and deadline is not None and time.monotonic() >= deadline:
             return [results.get(i, _make_late_error()) for i in range(len(responses))]
@@ -239,16 +236,11 @@ class WorkerPool:
         results: dict[int, Result],
     ) -> list[Result]:
         began = time.monotonic()
+        score = partial(self._score_alone, deadline=deadline, cancelled=call)
         try:
             self._score_with_recovery(dict(enumerate(responses)), deadline, call, results)
             for i, result in results.items():
-                if _is_value_error(result):
-                    if self._is_caused_by_text(responses[i], deadline, call):
-                        results[i] = ScoringFailed(VALUE_ERROR)
-                elif isinstance(result, RewardError) and _is_stack_full(result):
-                    control = self._score_alone(_make_neutral(responses[i]), deadline, call)
-                    # The function may reject the neutral text, which still shows that it returns.
-                    result.blame_sample(control is not None and not _is_stack_full(control))
+                results[i] = self._blame.check_exception(responses[i], result, score)
         except RewardError as error:
             call.outage = error
             return [results.get(i, error) for i in range(len(responses))]
@@ -269,7 +261,9 @@ class WorkerPool:
         Raises:
             RewardError: An outage, the deadline or a cancellation affects all remaining responses.
         """
-        alone, crashed, passed_controls = bool(self._shared), set[int](), set[int]()
+        alone = bool(self._shared)
+        score = partial(self._score_alone, deadline=deadline, cancelled=call)
+        suspects = Suspects(self._blame, call.responses, score)
         while missing := [i for i in responses if i not in results]:
             batch = {i: responses[i] for i in (missing[:1] if alone else missing)}
             if call.is_set():
@@ -286,71 +280,10 @@ class WorkerPool:
             if failure is None:
                 continue
             first = next(i for i in batch if i not in results)
-            if process.died and first not in crashed:  # a leak or another process may be at fault
-                crashed.add(first)
-            elif process.was_busy or first in passed_controls:
+            if suspects.is_at_fault(
+                first, responses[first], failure, died=process.died, was_busy=process.was_busy
+            ):
                 results[first] = failure
-            else:
-                others = [each for each in call.responses if each is not responses[first]]
-                if not self._can_score_controls(responses[first], others, deadline, call):
-                    raise NotReady(f"{failure.message}, and {self._suggest_remedy(failure)}")
-                # An outage may have ended before the controls ran, so the failure must recur.
-                passed_controls.add(first)
-
-    def _suggest_remedy(self, failure: RewardError) -> str:
-        if self._config.rule is not None:
-            return "the rule also fails on another response; increase `timeout_s` or `memory_mib`"
-        remedy = "check the services that it calls, or increase `timeout_s`"
-        if failure.message == OUT_OF_MEMORY:
-            remedy = "increase `memory_mib`"
-        return f"the function also fails on other responses; {remedy}"
-
-    def _is_caused_by_text(
-        self, response: Response, deadline: float | None, cancelled: Event
-    ) -> bool:
-        """Return whether the response's text is why the reward function raises ValueError.
-
-        A function that calls `int(response)` raises ValueError for bad text, but a malformed row
-        field or a broken backend can raise it too. So the row is scored again several times: it
-        must always fail with its own text, and always succeed with a different text. The order of
-        these trials is irregular, so that a backend that rejects every second request cannot
-        produce the same pattern.
-        """
-        controls = self._controls.select_recent()
-        other = replace(response, text=controls[0].text if controls else NEUTRAL_TEXT)
-        for trial in (response, other, other, response, *controls[1:], other, response):
-            result = self._score_alone(trial, deadline, cancelled)
-            if not (_is_value_error(result) if trial is response else isinstance(result, float)):
-                return False
-        if earlier := self._controls.select_earlier():
-            result = self._score_alone(earlier, deadline, cancelled)
-            return not _is_value_error(result)
-        return True
-
-    def _can_score_controls(
-        self, failed: Response, others: Sequence[Response], deadline: float | None, cancelled: Event
-    ) -> bool:
-        """Return whether a reward function that hung or crashed on `failed` works on other input.
-
-        If it does not, the cause is an outage rather than the response `failed`.
-        """
-
-        def succeeds(control: Response) -> bool:
-            return isinstance(self._score_alone(control, deadline, cancelled), float)
-
-        if self._config.rule is not None:  # A rule has no backend, so any other text tests it.
-            return self._score_alone(_make_neutral(failed), deadline, cancelled) is not None
-        earlier = self._controls.select_earlier()
-        if earlier and self._score_alone(earlier, deadline, cancelled) is None:
-            return False
-        if controls := self._controls.select_recent():
-            return all(map(succeeds, controls))
-        # A retry comes alone, and the neutral text may not need the backend that was found down.
-        others = others or [each for each in self._failed_controls if each.text != failed.text]
-        untested = others[-UNTESTED_CONTROLS:] or [replace(failed, text=NEUTRAL_TEXT)]
-        if not (works := any(map(succeeds, untested))):
-            self._failed_controls = [*untested, failed]
-        return works
 
     def _score_alone(
         self, response: Response, deadline: float | None, cancelled: Event
@@ -379,29 +312,8 @@ def _split_by_call(calls: Sequence[int | None], n: int) -> Iterator[range]:
         start = end
 
 
-def _make_neutral(response: Response) -> Response:
-    """Return the same row without anything that the policy wrote, in this turn or earlier."""
-    prompt = list(takewhile(lambda message: message["role"] != "assistant", response.messages))
-    return Response(prompt, NEUTRAL_TEXT, response.fields, tools=response.tools)
-
-
 def _make_late_error() -> DeadlineExceeded:
     return DeadlineExceeded(
         "the deadline passed while the sample was waiting for a rule or function; give the scoring "
         "call a longer timeout, or increase the reward's `processes`"
     )
-
-
-def _needs_controls(result: Result) -> bool:
-    return _is_value_error(result) or _is_stack_full(result)
-
-
-def _is_value_error(result: Result | None) -> bool:
-    """Return whether a function raised a plain ValueError that wraps no other exception."""
-    return isinstance(result, ScoringFailed) and result.message == VALUE_ERROR
-
-
-def _is_stack_full(result: Result) -> bool:
-    """Return whether a function raised RecursionError, as a parser does for deep nesting."""
-    opening = RAISED.partition("{}")[0] + "RecursionError"
-    return isinstance(result, ScoringFailed) and result.message.startswith(opening)

@@ -19,6 +19,7 @@ from typing import Any
 
 import psutil
 
+from cluster.data.failure_kinds import OUT_OF_MEMORY, Failure, classify
 from cluster.data.response import Response
 from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, ScoringFailed
 from cluster.rewards.workers.limits import (
@@ -28,7 +29,6 @@ from cluster.rewards.workers.limits import (
     FunctionLimits,
 )
 from cluster.rewards.workers.main import (
-    OUT_OF_MEMORY,
     IndexedResult,
     WorkerConfig,
     make_timeout_error,
@@ -144,7 +144,7 @@ class WorkerProcess:
             MemoryError: The process has exceeded its memory limit.
         """
         i, result = self._receive(timeout_s, cancelled, linger)
-        if isinstance(result, RewardError) and result.message == OUT_OF_MEMORY:
+        if classify(result) is Failure.OUT_OF_MEMORY:
             raise MemoryError
         if result is not None:
             if self._limits:

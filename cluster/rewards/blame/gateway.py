@@ -13,10 +13,10 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+from cluster.data.failure_kinds import BEHIND_GATEWAY, Failure, classify
 from cluster.data.response import Response
-from cluster.errors import NotReady, RewardError, ScoringFailed
-from cluster.rewards.workers.controls import Controls
-from cluster.rewards.workers.main import BEHIND_GATEWAY
+from cluster.errors import RewardError, ScoringFailed
+from cluster.rewards.blame.controls import Controls
 from cluster.rewards.workers.process import Result
 
 N_TRIALS = 3
@@ -28,7 +28,7 @@ CHANCE_S = 600.0
 
 
 def is_gateway_error(result: Result | None) -> bool:
-    return isinstance(result, NotReady) and result.message.endswith(BEHIND_GATEWAY)
+    return classify(result) is Failure.GATEWAY
 
 
 class Scorers(NamedTuple):

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 
 from cluster.errors import ConfigError, RewardError, TooLong
-from cluster.rewards.judges.client import TOO_LONG_REMEDY
 from cluster.rewards.judges.prompt import Prompt
+from cluster.rewards.judges.replies import TOO_LONG_REMEDY
 
 MAX_UNCHECKED = 128
 """After this many overflows in a row, the control is sent whatever their lengths."""

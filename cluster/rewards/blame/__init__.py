@@ -1,0 +1,20 @@
+"""Decides whether a sample caused a failure, and may therefore get a substitute.
+
+A sample is blamed only on evidence, which is usually a *control*: another input that succeeds while
+the sample keeps failing. Each procedure receives a callable that scores one input. Their
+differences change rewards, and `tests/rewards/test_blame.py` records their decisions.
+
+| failure               | module           | repetitions         | after a chance recovery   |
+|-----------------------|------------------|---------------------|---------------------------|
+| hang or crash         | `functions`      | once after controls |                           |
+| ValueError            | `functions`      | three               |                           |
+| RecursionError        | `functions`      | none                |                           |
+| 502 or 504            | `gateway`        | three               | ten, for 600 s            |
+| no verdict            | `judges`         | `attempts` in all   |                           |
+| unknown finish reason | `judges`         | at least three      | no blame, for 64 verdicts |
+| rejection             | `judges`         | none                |                           |
+| endless reply         | `endless`        | three in all        | ten, for good             |
+| overflow              | `length_control` | none                |                           |
+
+The classifier of errors is `cluster.data.failure_kinds`, because clients need it too.
+"""

@@ -1,0 +1,196 @@
+"""Reads the replies and errors of OpenAI-compatible providers. It keeps no state."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from typing import Any, NamedTuple
+
+from cluster.errors import ConfigError, ScoringFailed, TooLong
+
+MAX_PAUSE_S = 60.0
+"""The longest `Retry-After` that is honoured."""
+MIN_CONTEXT_TOKENS = 256
+"""The smallest `prompt_tokens` in a judge's reply that can indicate a truncated prompt.
+
+No judge has a smaller context window, so a lower count is probably a placeholder.
+"""
+TOO_LONG_REMEDY = (
+    "the prompt is too long for the judge, so shorten the sample or increase the judge's context "
+    "length"
+)
+
+_RETRYABLE_STATUSES = (408, 409, 425, 429)
+_NORMAL_FINISH_REASONS = ("stop", "eos", "eos_token", "stop_sequence", "end_turn", "complete")
+_CUT_OFF_FINISH_REASONS = ("length", "model_length", "max_tokens")
+_EARLY_FINISH_REASONS = (*_CUT_OFF_FINISH_REASONS, "content_filter", "refusal", "tool_calls")
+_SERVER_FINISH_REASON = re.compile(
+    r"abort|error|fail|cancel|interrupt|preempt|shutdown|resource|capacity|overload|unavailable"
+    r"|time.?out"
+)
+_NO_QUOTA = re.compile(r"insufficient[_ ](quota|balance|credits)|credit balance is too low", re.I)
+_CONTENT_FILTERED = re.compile(
+    r'"code":\s*"(content_filter|content_policy_violation|invalid_prompt)"'
+)
+_CONTEXT_OVERFLOW = re.compile(
+    r"context_length_exceeded|(maximum|model's) (context|model|prompt) length"
+    r"|(prompt|input) is too long"
+    r"|exceeds the (available context size|context (window|length)|maximum number of tokens)"
+    r"|maximum allowed (input )?length|range of input length|inputs` (tokens \+|must have less)",
+    re.I,
+)
+_AT_LEAST_ONE_TOKEN = re.compile(r"\b[A-Za-z]+\b|\d{1,3}|[\u3040-\u9fff]{1,3}")
+
+
+class Completion(NamedTuple):
+    """The parsed reply to one chat completions request.
+
+    Attributes:
+        text: The generated text, or "" if generation did not end normally.
+        server_fault: Whether the server aborted generation or sent a malformed body.
+        excerpt: A description of the reply for error messages.
+        logprobs: The reply's tokens with their log-probabilities, if the server sent them.
+        prompt_tokens: The length of the prompt, or 0 if the server did not report it.
+        is_rejected: Whether the server refused the request, for a reason that may be either the
+            prompt or the configuration.
+        is_cut_off: Whether the reply reached the token limit.
+        is_abandoned: Whether the reply did not end in time, although the server answered others.
+        is_unexplained: Whether it ended for a reason that may be either the prompt or the server.
+        message_hash: Equal for equal replies, whether or not they ended normally.
+    """
+
+    text: str
+    server_fault: bool
+    excerpt: str
+    logprobs: Any = None
+    prompt_tokens: int = 0
+    is_rejected: bool = False
+    is_cut_off: bool = False
+    is_abandoned: bool = False
+    is_unexplained: bool = False
+    message_hash: int = 0
+
+
+def read_completion(body: str, quote: Callable[[str], str]) -> tuple[Completion, Any]:
+    """Return a reply and its token usage, which is None if the body is malformed."""
+    try:
+        reply = json.loads(body)
+        choice = reply["choices"][0]
+        finish = (choice.get("finish_reason") or "stop").lower()
+        # A filter may leave out the message, and say so in the finish reason.
+        message = (choice.get("message") or {}) if finish != "stop" else choice["message"]
+        text = message.get("content") or ""
+        if not isinstance(text, str):
+            text = "".join(part["text"] for part in text if part["type"] == "text")
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        return Completion("", True, quote(body)), None
+    usage = reply.get("usage") or {}
+    if _SERVER_FINISH_REASON.search(finish) or choice.get("error"):
+        return Completion("", True, f"finish_reason {quote(finish)}"), usage
+    excerpt = f"{quote(text or body)} with finish_reason {quote(finish)}"
+    logprobs = choice.get("logprobs")
+    tokens = logprobs.get("content") if isinstance(logprobs, dict) else None
+    # A label alone, as with `max_tokens: 1`, is a complete reply.
+    is_one_token = finish == "length" and isinstance(tokens, list) and len(tokens) == 1
+    is_complete = is_one_token or finish in _NORMAL_FINISH_REASONS
+    completion = Completion(
+        text if is_complete else "",
+        False,
+        excerpt,
+        tokens,
+        is_cut_off=finish in _CUT_OFF_FINISH_REASONS,
+        is_unexplained=finish not in _NORMAL_FINISH_REASONS + _EARLY_FINISH_REASONS,
+        message_hash=hash(repr(message)),
+    )
+    return completion, usage
+
+
+def is_retryable(status: int) -> bool:
+    return status >= 500 or status in _RETRYABLE_STATUSES
+
+
+def reports_no_quota(text: str) -> bool:
+    return bool(_NO_QUOTA.search(text))
+
+
+def asks_for_renamed_limit(body: str) -> bool:
+    """Return whether a rejection asks for `max_completion_tokens` in place of `max_tokens`."""
+    return bool(re.search(r"(?i)use\W+max_completion_tokens", body))
+
+
+def is_account_error(status: int, body: str, prompt: str) -> bool:
+    """Return whether the address, key or quota was rejected, which holds for all requests."""
+    may_quote_prompt = status in (400, 403, 422) and reports_no_quota(prompt)
+    return status in (401, 402, 404) or (reports_no_quota(body) and not may_quote_prompt)
+
+
+def raise_request_error(status: int, body: str, message: str, budget: object) -> None:
+    """Raise the error of an overflow, filter or redirect. `budget` is the reply's token limit."""
+    # Without a limit, older vLLM versions give the reply what the prompt leaves of the context.
+    no_room = budget is None and "max_tokens must be at least 1" in body
+    overflows = no_room or _CONTEXT_OVERFLOW.search(body)
+    if status == 413 or (status in (400, 422, 500) and overflows):
+        context = re.search(r"(?:context length (?:is|of)(?: only)?|must be <=) (\d+)", body)
+        if context and isinstance(budget, int) and budget >= int(context[1]):
+            raise ConfigError(
+                f"{message}; the token limit for the judge's reply fills its whole context, so "
+                "lower max_tokens or max_completion_tokens in judge.options"
+            )
+        raise TooLong(f"{message}; {TOO_LONG_REMEDY}")
+    if status == 400 and _CONTENT_FILTERED.search(body):
+        raise ScoringFailed(message).blame_sample()
+    if status < 400:
+        raise blame_config(message)
+
+
+def blame_config(rejection: str) -> ConfigError:
+    """Return the error for a rejection that the prompt did not cause."""
+    return ConfigError(f"{rejection}; check the judge's url, model, key, quota and options")
+
+
+def is_truncated(prompt: str, prompt_tokens: int) -> bool:
+    """Return whether the judge server appears to have truncated `prompt`.
+
+    That is the case if `prompt_tokens`, the count that it reports, is clearly below the number of
+    words in the prompt.
+    """
+    if prompt_tokens < MIN_CONTEXT_TOKENS:
+        return False
+    n_words = max(len(prompt.split()), len(_AT_LEAST_ONE_TOKEN.findall(prompt)))
+    return prompt_tokens < 0.9 * n_words
+
+
+def count_generated(usage: Any) -> int:
+    """Return the number of tokens in a reply, or 0 if the server does not report it."""
+    try:
+        return int(usage["completion_tokens"])
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return 0
+
+
+def get_effective_status(status: int, body: str) -> int:
+    """Return the HTTP status, or the status of an error that a 200 response holds in its body.
+
+    Gateways report a failure this way if they have already sent the status line.
+    """
+    with suppress(ValueError, TypeError, LookupError, RecursionError):
+        if status == 200 and '"error"' in body and (error := json.loads(body)["error"]):
+            code = str(error.get("code")) if isinstance(error, dict) else ""
+            if re.fullmatch(r"[45]\d\d", code):
+                return int(code)
+            return 400 if "invalid_request" in body or _CONTENT_FILTERED.search(body) else 500
+    return status
+
+
+def parse_retry_after(headers: Mapping[str, str]) -> float:
+    seconds = 0.0
+    with suppress(KeyError, ValueError, OverflowError):
+        seconds = parsedate_to_datetime(headers["retry-after"]).timestamp() - time.time()
+    for name, unit in (("retry-after", 1.0), ("retry-after-ms", 0.001)):
+        with suppress(KeyError, ValueError):
+            seconds = float(headers[name]) * unit
+    return min(MAX_PAUSE_S, max(0.0, seconds))
