@@ -7,6 +7,7 @@ import random
 import re
 import time
 from collections import Counter, defaultdict
+from functools import partial
 from unittest.mock import patch
 
 from cluster import ClusterConfig
@@ -21,11 +22,17 @@ from cluster.serving.progress import Patience
 from cluster.serving.scoring.component_call import ComponentCall, RetryBudget
 
 NETWORK_S = 0.05
+FEW_TOKENS = 16
 SUBSTITUTE = "substitute"
 
 
 def grade(i):
     return 1 + i % 10
+
+
+def read_number(request):
+    found = re.search(r"#(\d+)", request["messages"][-1]["content"])
+    return int(found[1]) if found else -1
 
 
 def reply(text, finish="stop", n_tokens=None):
@@ -66,6 +73,7 @@ class SimulatedJudge:
     """
 
     frozen_at = math.inf
+    call_size = None
 
     def __init__(self, slots=1000, takes_s=None, reject=None, answer=None, seed=0):
         self.random = random.Random(seed)
@@ -80,8 +88,8 @@ class SimulatedJudge:
         return time.monotonic() - self.began
 
     async def post(self, request):
-        found = re.search(r"#(\d+)", request["messages"][-1]["content"])
-        i = int(found[1]) if found else -1
+        is_probe = request.get("max_tokens", math.inf) <= FEW_TOKENS
+        i = -1 if is_probe else read_number(request)
         await asyncio.sleep(NETWORK_S)
         if response := self.reject(self, i):
             self.n_rejected += 1
@@ -106,7 +114,8 @@ class SimulatedJudge:
         plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": judges}))
         others = {}
 
-        def take(i, row):
+        def take(start, position, row):
+            i = start + position
             for one in row.values():
                 if one.code:
                     others[i] = SUBSTITUTE if component_error(one).sample_fault else one.code
@@ -122,7 +131,13 @@ class SimulatedJudge:
                 deadline=deadline_s and self.began + deadline_s, patience=Patience(600)
             )
             budgets = defaultdict(RetryBudget)
-            await ComponentCall(plan, components, budgets, questions, options, take).run()
+            create_call = partial(ComponentCall, plan, components, budgets)
+            size = self.call_size or n
+            calls = [
+                create_call(questions[start : start + size], options, partial(take, start))
+                for start in range(0, n, size)
+            ]
+            await asyncio.gather(*(call.run() for call in calls))
             self.elapsed_s, self.bottlenecks = self.now, components.list_bottlenecks()
 
         simulate(run, self.post, self.seed)
