@@ -47,6 +47,7 @@ class RetryBudget:
     """
 
     def __init__(self) -> None:
+        self.n_successes = 0
         self._n_saved = MAX_SAVED_RETRIES
         self._waiting: OrderedDict[int, asyncio.Future[None]] = OrderedDict()
         self._sorted_ranks: list[int] = []
@@ -75,6 +76,7 @@ class RetryBudget:
 
     def note_success(self) -> None:
         """Earn further retries."""
+        self.n_successes += 1
         self._n_saved = min(self._n_saved + RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES)
         self._grant()
 
@@ -257,13 +259,7 @@ class ComponentCall:
         results: dict[int, Component] = {}
         rank = next(_ranks)
         for attempt in itertools.count():
-            try:
-                async with asyncio.timeout_at(limit):
-                    pause_s = min(FIRST_PAUSE_S * 2 ** min(attempt, 10), MAX_PAUSE_S)
-                    await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
-                    if attempt:  # A single reset must not wait behind the samples that always fail.
-                        await self._budgets[name].acquire(rank)
-            except TimeoutError:
+            if not await self._wait_for_retry(self._budgets[name], rank, attempt, limit):
                 break
             if name in self._rows[indices[0]]:  # The patience has run out.
                 return
@@ -279,6 +275,23 @@ class ComponentCall:
                 return
         for i in indices:
             self._settle(i, name, self._explain((i, name), self._failures[i, name]))
+
+    async def _wait_for_retry(
+        self, budget: RetryBudget, rank: int, attempt: int, limit: float
+    ) -> bool:
+        """Wait for a pause and a turn, at most until `limit`, and return whether to retry."""
+        n_successes = math.inf
+        try:
+            async with asyncio.timeout_at(limit):
+                pause_s = min(FIRST_PAUSE_S * 2 ** min(attempt, 10), MAX_PAUSE_S)
+                await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+                if attempt:  # A single reset must not wait behind the samples that always fail.
+                    n_successes = budget.n_successes
+                    await budget.acquire(rank)
+        except TimeoutError:
+            # If the backend recovered in time, waiting for a turn must not cost the last try.
+            return self._options.deadline is None and budget.n_successes > n_successes
+        return True
 
     def _explain(self, key: tuple[int, str], late: Component) -> Component:
         """Return the last failure of a sample whose time is up, which says more than `late`."""
