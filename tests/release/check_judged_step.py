@@ -130,7 +130,7 @@ def test_only_filtered_cut_off_and_hanging_samples_get_substitutes(tmp_path, few
             return REJECTIONS[n % len(REJECTIONS)]
         found = re.match(r"#(\d+) ", asked["messages"][-1]["content"])
         number = int(found[1]) if found else 0
-        if number == HANGING:
+        if number == HANGING and "max_tokens" not in asked:
             seen["hangs"] += 1
             has_ended.wait()
             return None

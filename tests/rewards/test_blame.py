@@ -67,8 +67,8 @@ finish     recovers  cold   -               no      5      -
 finish     recovers  warm   -               no      5      -
 finish     random    cold   -               no      3      -
 finish     random    warm   -               no      3      -
-endless    sample    cold   scoring_failed  yes     13     unfinished
-endless    sample    warm   scoring_failed  yes     13     unfinished
+endless    sample    cold   scoring_failed  yes     45     unfinished
+endless    sample    warm   scoring_failed  yes     45     unfinished
 endless    down      cold   not_ready       no      2      silent
 endless    down      warm   not_ready       no      2      silent
 endless    recovers  cold   not_ready       no      2      silent

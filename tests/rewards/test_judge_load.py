@@ -181,8 +181,8 @@ def generate_at_60_tokens_per_s(n_first):
     [
         ([16384], {}, 1, 280),
         ([2 * 16384], {}, 2, 1000),
-        ([1e9, 300], {}, 2, 420),
-        ([1e9], {0: SUBSTITUTE}, 2, 1270),
+        ([1e9, 300], {}, 2, 440),
+        ([1e9], {0: SUBSTITUTE}, 2, 1300),
     ],
     ids=["longest", "longest at half the rate", "lost", "hanging"],
 )
@@ -210,7 +210,7 @@ def test_a_server_that_answers_only_probes_does_not_hold_a_step_for_long():
     failures = server.score(200)
     assert len(failures) == 197
     assert SUBSTITUTE not in failures.values()
-    assert server.elapsed_s < 1300
+    assert server.elapsed_s < 1450
 
 
 @pytest.mark.thorough

@@ -13,7 +13,7 @@ differences change rewards, and `tests/rewards/test_blame.py` records their deci
 | no verdict            | `judges`         | `attempts` in all   |                           |
 | unknown finish reason | `judges`         | at least three      | no blame, for 64 verdicts |
 | rejection             | `judges`         | none                |                           |
-| endless reply         | `endless`        | three in all        | ten, for good             |
+| endless reply         | `endless`        | three, and probes   | ten, for good             |
 | overflow              | `length_control` | none                |                           |
 
 The classifier of errors is `cluster.data.failure_kinds`, because clients need it too.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
 
 from cluster.data.media import has_media
 from cluster.errors import NotReady, RewardError, ScoringFailed, TooLong
@@ -30,8 +30,12 @@ class NoVerdict(NamedTuple):
     must_recur: bool = False
 
 
-RequestVerdict = Callable[[Prompt], Awaitable[float | NoVerdict | Completion]]
-"""Returns a prompt's reward, the reason why it has none, or the server's rejection."""
+class RequestVerdict(Protocol):
+    """Returns a prompt's reward, the reason why it has none, or the server's rejection."""
+
+    async def __call__(
+        self, prompt: Prompt, is_control: bool = False
+    ) -> float | NoVerdict | Completion: ...
 
 
 class JudgeBlame:
@@ -137,7 +141,7 @@ class JudgeBlame:
 
     async def _can_rate_any(self, controls: Sequence[Prompt]) -> bool:
         for control in controls:
-            verdict = await self._request_verdict(control)
+            verdict = await self._request_verdict(control, is_control=True)
             if not isinstance(verdict, NoVerdict):
                 return not isinstance(verdict, Completion)  # A rejection is not due to chance.
         return False

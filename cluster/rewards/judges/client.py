@@ -7,12 +7,14 @@ not share backoff or outage state. A credential never appears in an error.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import math
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from http import HTTPStatus
 from typing import Any
 
 import aiohttp
@@ -32,6 +34,8 @@ from cluster.rewards.judges.replies import (
     count_generated,
     get_effective_status,
     is_account_error,
+    is_busy,
+    is_refusal,
     is_retryable,
     is_truncated,
     parse_retry_after,
@@ -54,6 +58,9 @@ COOLDOWN_S = 5.0
 
 PROBE = "Reply with OK."
 """The prompt that shows whether a server that has long been silent still works."""
+PROBE_TOKENS = 16
+"""The token limit of a probe of a sample's prompt."""
+MAX_BACKOFF_FACTOR = 32
 
 RecordUsage = Callable[[int, int], None]
 """A metrics callback for each reply of a judge: (prompt tokens, completion tokens)."""
@@ -99,7 +106,8 @@ class JudgeClient:
             config.concurrency, config.concurrency, config.timeout_s
         )
         self._slots = Slots(self._capacity)
-        self._timer = ReplyTimer(config, is_strict, self._probe)
+        self._timer = ReplyTimer(config, is_strict, self._probe_server)
+        self._probe_numbers = itertools.count(1)
         self._quota = QuotaReports()
         self._paused_until = self._no_retries_until = -math.inf
         self._outage: tuple[float, RewardError] | None = None
@@ -181,7 +189,25 @@ class JudgeClient:
             if now < self._no_retries_until or max(now + pause, self._paused_until) >= deadline:
                 raise self._give_up(cause, deadline)
             await asyncio.sleep(pause)
-            backoff = min(2 * backoff, 32 * FIRST_PAUSE_S)
+            backoff = min(2 * backoff, MAX_BACKOFF_FACTOR * FIRST_PAUSE_S)
+
+    async def probe(self, messages: Sequence[Message]) -> bool:
+        """Return whether the server answers `messages` under a small token limit.
+
+        The reply counts as usage, but not towards reply times or capacity.
+        """
+        names = [name for name in ("max_tokens", "max_completion_tokens") if name in self._options]
+        limits = dict.fromkeys(names or ["max_tokens"], PROBE_TOKENS)
+        status = await self._post_probe(
+            {**limits, "messages": [*map(_to_openai_message, messages)]}
+        )
+        if is_refusal(status):
+            # A gateway may refuse on its own. Prompts that differ reach all replicas behind it.
+            content = f"{next(self._probe_numbers)}. {PROBE}"
+            status = await self._post_probe({"messages": [{"role": "user", "content": content}]})
+        if status == HTTPStatus.OK:
+            self._timer.extend_probing()
+        return status == HTTPStatus.OK
 
     async def close(self) -> None:
         """Close the connections."""
@@ -224,7 +250,7 @@ class JudgeClient:
         seconds = time.monotonic() - ticket.sent_at
         return Completion("", False, f"unfinished after {seconds:.0f} s", is_abandoned=True)
 
-    async def _probe(self) -> None:
+    async def _probe_server(self) -> None:
         if self._timer.is_strict and self._slots.n_held >= self._capacity.maximum:
             return  # The next request would spend its time limit in the queue behind the probe.
         request = self._options | {"messages": [{"role": "user", "content": PROBE}]}
@@ -233,6 +259,30 @@ class JudgeClient:
             status, _, body = await self._post(request)
             if status == 200:
                 self._parse_completion(body, PROBE, sent_at)
+
+    async def _post_probe(self, changes: Mapping[str, Any]) -> int:
+        """Return a probe's status. It is repeated for `timeout_s` while the server is busy."""
+        request = {**self._options, **changes}
+        backoff = FIRST_PAUSE_S
+        await asyncio.sleep(self._paused_until - time.monotonic())
+        with suppress(TimeoutError, aiohttp.ClientError, OSError):
+            async with asyncio.timeout(self._config.timeout_s):
+                while True:
+                    status, headers, body = await self._post(request)
+                    status = get_effective_status(status, body)
+                    if status == HTTPStatus.OK:
+                        completion, usage = read_completion(body, self._quote)
+                        self._record_usage(usage, prompt="")
+                        if not completion.server_fault:
+                            return status
+                    elif "max_tokens" in request and asks_for_renamed_limit(body):
+                        request["max_completion_tokens"] = request.pop("max_tokens")
+                        continue
+                    elif not is_busy(status):
+                        return status
+                    await asyncio.sleep(max(backoff, parse_retry_after(headers)))
+                    backoff = min(2 * backoff, MAX_BACKOFF_FACTOR * FIRST_PAUSE_S)
+        return HTTPStatus.REQUEST_TIMEOUT
 
     def _is_throttled(self, status: int, headers: Mapping[str, str], body: str) -> bool:
         """Return whether a rejection asks to come back later, whatever it says about a quota."""

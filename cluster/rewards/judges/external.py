@@ -76,7 +76,7 @@ class ExternalBackend:
         self._label_tokens = LabelTokens(config, count)
         make_trial = partial(make_trial_prompt, config, {})
         length_control = LengthControl(self._send_once, make_trial)
-        self._endless = EndlessCheck(self._send_once)
+        self._endless = EndlessCheck(self._client.name, self._send_once, self._client.probe)
         self._blame = JudgeBlame(
             self._request_verdict, renderer.render_neutral, length_control, config.attempts
         )
@@ -147,7 +147,9 @@ class ExternalBackend:
         deadline = time.monotonic() + self._config.timeout_s
         return await self._client.complete(prompt.messages, deadline, is_repeated)
 
-    async def _request_verdict(self, prompt: Prompt) -> float | NoVerdict | Completion:
+    async def _request_verdict(
+        self, prompt: Prompt, is_control: bool = False
+    ) -> float | NoVerdict | Completion:
         """Ask the judge until a reply contains a verdict, at most `judge.attempts` times.
 
         Returns:
@@ -159,7 +161,7 @@ class ExternalBackend:
         was_unexplained = False
         previous = None
         for n_attempts in range(1, self._config.attempts + 1):
-            completion = await self._endless.send_until_ended(prompt)
+            completion = await self._endless.send_until_ended(prompt, is_control)
             if completion.is_rejected:
                 return completion
             if completion.is_abandoned:

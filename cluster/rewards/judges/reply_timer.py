@@ -65,14 +65,19 @@ class ReplyTimer:
         self._send_probe = probe
         self._probe: asyncio.Task[None] | None = None
         self._probed_at = -math.inf
-        self._probing_since: float | None = None
+        self._probing_since = math.inf
+        self._extended_at = -math.inf
 
     def note_reply(self, sent_at: float, n_tokens: int) -> None:
         """Record the reply to a request that was sent at the monotonic time `sent_at`."""
         self.replied_at = time.monotonic()
         self._recent.append(_Reply(sent_at, self.replied_at - sent_at, n_tokens))
-        if asyncio.current_task() is not self._probe:
-            self._probing_since = None
+        is_probe = asyncio.current_task() is self._probe
+        self._probing_since = min(self._probing_since, sent_at) if is_probe else math.inf
+
+    def extend_probing(self) -> None:
+        """Keep probing a silent server for the time of one more attempt."""
+        self._extended_at = time.monotonic()
 
     @asynccontextmanager
     async def limit(self, deadline: float, is_repeated: bool) -> AsyncIterator[None]:
@@ -140,11 +145,9 @@ class ReplyTimer:
         quiet_since = max(sent_at, self.replied_at, self._probed_at)
         if now < quiet_since + 0.45 * self._timeout_s:
             return
-        if self._probing_since is None:
-            self._probing_since = now
         # A probe counts as progress, so a server that answers nothing else must not get more.
         wait_s = max(self._estimate_wait_s(is_repeated=True), self._timeout_s)
-        if now > self._probing_since + MAX_ABANDONED * wait_s:
+        if now > max(self._probing_since + MAX_ABANDONED * wait_s, self._extended_at + wait_s):
             return
         if self._probe is None or self._probe.done():
             self._probed_at = now

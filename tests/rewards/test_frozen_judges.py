@@ -1,0 +1,78 @@
+"""A judge's silence alone blames no sample. Time is virtual, and no default is scaled."""
+
+import asyncio
+
+import pytest
+from support.generated_judge import ROUTINGS, Backend, Freeze, GeneratedJudge
+from support.simulated_judge import SUBSTITUTE, read_number, rejection
+
+
+@pytest.mark.parametrize("min_token_limit", [0, 1024])
+@pytest.mark.parametrize("routing", ROUTINGS)
+def test_only_an_endless_reply_is_blamed_although_a_replica_freezes(routing, min_token_limit):
+    freeze = Freeze(replica=0, start_s=5, end_s=300)
+    backend = Backend(routing=routing, freezes=(freeze,), min_token_limit=min_token_limit)
+    server = GeneratedJudge(backend, endless=[100])
+
+    assert server.score(256, timeout_s=30) == {100: SUBSTITUTE}
+
+
+@pytest.mark.parametrize("routing", ROUTINGS)
+def test_a_replica_that_stays_frozen_is_an_outage(routing):
+    freeze = Freeze(replica=0, start_s=5, end_s=1e6)
+    server = GeneratedJudge(Backend(replicas=2, routing=routing, freezes=(freeze,)))
+
+    failures = server.score(128)
+
+    assert set(failures.values()) <= {"not_ready", "deadline_exceeded"}
+
+
+def test_a_freeze_during_the_last_attempt_blames_no_sample():
+    server = GeneratedJudge(Backend())
+    post = server.post
+    n_attempts = 0
+
+    async def lose_requests(request):
+        nonlocal n_attempts
+        if read_number(request) == 0 and server.now < 150:
+            is_attempt = "max_tokens" not in request
+            n_attempts += is_attempt
+            if is_attempt or n_attempts >= 3:
+                await asyncio.Event().wait()
+        return await post(request)
+
+    server.post = lose_requests
+
+    assert server.score(20, timeout_s=30) == {}
+
+
+@pytest.mark.parametrize(
+    ("response", "share"),
+    [
+        (rejection(400, "Use 'max_completion_tokens' instead."), 1),
+        (rejection(500, "The reply is not valid JSON."), 1),
+        (rejection(429, **{"retry-after": "2"}), 0.3),
+        (rejection(502), 0.2),
+    ],
+    ids=["renamed", "unparsed", "throttled", "flaky"],
+)
+def test_rejected_probes_do_not_cost_an_endless_reply_its_substitute(response, share):
+    server = GeneratedJudge(Backend(), endless=[0])
+    post = server.post
+
+    async def reject_probes(request):
+        if "max_tokens" in request and server.random.random() < share:
+            return response
+        return await post(request)
+
+    server.post = reject_probes
+
+    assert server.score(20) == {0: SUBSTITUTE}
+
+
+@pytest.mark.thorough
+def test_a_slow_server_that_recovers_within_the_patience_rates_every_sample():
+    freeze = Freeze(replica=0, start_s=5, end_s=550)
+    server = GeneratedJudge(Backend(replicas=1, slots=8, freezes=(freeze,)))
+
+    assert server.score_step(timeout_s=60) == {}
