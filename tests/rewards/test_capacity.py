@@ -123,3 +123,28 @@ def test_slow_rejections_halve_the_limit_only_once():
 
     with virtual_time():
         assert asyncio.run(reject()) == 32
+
+
+@pytest.mark.parametrize("seconds", [(4.5, 5.5), (4, 8), (8, 8)])
+def test_a_backend_that_is_slow_under_any_load_regains_the_limit_within_a_step(seconds):
+    draw = random.Random(0)
+
+    *_, limits = run_step(512, 1000, lambda _, now: 99 if now < 30 else draw.uniform(*seconds))
+
+    assert min(limits) == 2
+    assert limits[-1] == 64
+
+
+def test_longer_replies_alone_do_not_lower_the_limit():
+    *_, limits = run_step(3000, 1000, lambda i, _: 0.1 if i < 1000 else 9)
+
+    assert set(limits) == {64}
+
+
+@pytest.mark.parametrize(("cores", "seconds"), [(2, 4), (8, 5), (16, 6)])
+def test_a_slow_and_full_sandbox_is_not_overloaded_again_and_again(cores, seconds):
+    draw = random.Random(0)
+
+    _, n_runs, _, _ = run_step(500, cores, lambda *_: seconds + draw.uniform(-1, 1))
+
+    assert n_runs < 1.3 * 500
