@@ -125,6 +125,38 @@ def test_copies_nulls_and_other_additions_change_nothing(scored, added, caplog):
     assert not caplog.messages
 
 
+@pytest.mark.parametrize("name", ["prediction", "Predictions", "predict"])
+def test_added_predictions_replace_the_responses_only_on_request(scored, name, caplog):
+    rows = [scored | {name: ["2", "3"]}]
+
+    assert list_best("select in out", rows) == [[PROMPT, GOOD]]
+    [warning] = caplog.messages
+    assert "Reading `code`" in warning
+    assert warning.endswith(f"--columns responses={name}")
+
+    assert list_best(f"select in out --columns responses={name}") == [[PROMPT, "3"]]
+
+
+def test_predictions_hide_neither_another_edit_nor_renamed_responses(scored):
+    edited = scored | {"predictions": ["2", "3"], "completion": ["a", "b"]}
+    renamed = {"predictions" if key == "code" else key: cell for key, cell in scored.items()}
+
+    assert list_best("select in out", [edited, renamed]) == [[PROMPT, "b"], [PROMPT, GOOD]]
+
+
+@pytest.mark.parametrize("field", ["response", "messages"])
+def test_an_added_prediction_does_not_replace_a_single_response(field):
+    texts = [BAD, GOOD]
+    chats = [[USER, REPLY | {"content": text}] for text in texts]
+    cells = texts if field == "response" else chats
+    rows = [{"task": 0, "prompt": PROMPT, "code": cell} for cell in cells]
+    run(f"{SCORE} in --columns {field}=code", rows)
+
+    graded = [row | {"prediction": "3"} for row in read_lines(Path("in"))]
+
+    assert list_best("select in out --groups task", graded) == [[PROMPT, GOOD]]
+
+
 def test_a_program_may_filter_rename_and_rebuild(scored):
     system = {"role": "system", "content": "Be brief."}
     renamed = {key: cell for key, cell in scored.items() if key not in ("problem", "code")}

@@ -12,6 +12,7 @@ from cluster.data.results import catch_invalid
 from cluster.data.serialized import deserialize
 
 RESPONSE_FIELDS = frozenset(("response", "responses"))
+_MAYBE_EXTRACTED = ("prediction", "predictions", "predict")
 _STANDARD_NAMES = {name for names in NAMES.values() for name in names} - {*MAYBE_REFERENCE}
 
 
@@ -53,6 +54,11 @@ def find_added_columns(
         if fitting:
             found[field] = fitting
     return found
+
+
+def may_hold_extracted_answers(name: str) -> bool:
+    """Return whether a column usually has final answers, if it is added beside the responses."""
+    return normalize_name(name) in _MAYBE_EXTRACTED
 
 
 def is_chat_column(name: str) -> bool:

@@ -6,8 +6,9 @@ entry per reward column, because a row may keep its `rewards` when a later run a
     "scored_columns": {"rewards": {"responses": "code"}, "present": {"rewards": "prompt,system"}}
 
 `present` lists the standard columns that the row had when it was scored. Any other is the user's
-edit, and replaces the scored column. The records of 0.8.0 lack that list. If the record has an
-entry of an earlier run, `latest` names the last run's reward column.
+edit, and replaces the scored column, unless it may hold extracted answers. The records of 0.8.0
+lack that list. If the record has an entry of an earlier run, `latest` names the last run's reward
+column.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from cluster.data.files.added_columns import (
     find_added_columns,
     is_chat_column,
     list_standard_columns,
+    may_hold_extracted_answers,
 )
 from cluster.data.files.columns import Columns, column, normalize_name
 from cluster.data.serialized import deserialize
@@ -107,18 +109,24 @@ def _follow_record(
 ) -> dict[str, str]:
     """Return the column of each recorded field, except those in `replaced`."""
     edits = _find_edits(row, key, recorded)
-    edits_win = key in _read_present(row)
+    has_present = key in _read_present(row)
     found: dict[str, str] = {}
     for field, recorded_source in recorded.items():
         if field in replaced:
             continue
         source = _find_column(row, recorded_source)
-        added = edits.get(field)
+        added = edits.get(field, [])
+        # Without the scored column, such a name is what the user has renamed it to.
+        is_kept = row.get(source) is not None
+        certain = [name for name in added if not (is_kept and may_hold_extracted_answers(name))]
+        edits_win = has_present and bool(certain)
+        if edits_win:
+            added = certain
         if added and source in row and row[added[0]] != row[source]:
             _warn_once(field, source, added[0], edits_win)
         standard = RESPONSE_FIELDS if field in RESPONSE_FIELDS else {field}
         was_renamed = source and source not in row and not standard.isdisjoint(row)
-        if added and edits_win:
+        if edits_win:
             found |= _name_edit(field, added)
         elif not was_renamed:
             found[field] = source
