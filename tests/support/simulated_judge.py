@@ -153,6 +153,7 @@ def simulate(main, post, seed=0):
     random.seed(seed)
     with (
         virtual_time(),
+        patch.object(time, "thread_time", float),  # CPU time would vary the windows of prompts.
         patch.object(JudgeClient, "_post", lambda _, request: post(request)),
         patch.object(asyncio, "to_thread", render_here),  # A thread would vary the order.
     ):
