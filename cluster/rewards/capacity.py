@@ -229,7 +229,7 @@ class Capacity:
             return Growth.RECOVERY
         if self._limit < self._rejected_limit:
             return Growth.APPROACH
-        shows_no_queue = self._limit < self._initial and self._is_as_quick_as_unloaded(seconds)
+        shows_no_queue = self._limit < self._initial and self._is_as_quick_as_unloaded()
         if seconds > QUICK_SHARE * self._timeout_s and not shows_no_queue:
             return Growth.CAUTION
         return Growth.EXPLORATION if self._known_good else Growth.START
@@ -251,9 +251,10 @@ class Capacity:
                 )
         return per_round / self._limit
 
-    def _is_as_quick_as_unloaded(self, seconds: float) -> bool:
+    def _is_as_quick_as_unloaded(self) -> bool:
         if len(self._unloaded_s) < N_REPLY_TIMES / 2:
             return False
+        seconds = min(self._recent_s[-1], self._recent_s[-2])  # A queue would delay both.
         # The lower quartile, because some of those replies waited behind abandoned requests.
         return seconds <= QUEUE_FACTOR * self._unloaded_s[len(self._unloaded_s) // 4]
 
