@@ -42,6 +42,14 @@ def test_columns_that_are_added_after_scoring_are_shown(page, explore, tmp_path,
     assert page.evaluate(READ_TEXTS, rows) == expected
 
 
+def test_added_predictions_are_not_shown_as_the_responses(page, explore, tmp_path):
+    [row] = score(tmp_path, [{"prompt": PROMPT, "code": [BAD, GOOD]}], {"responses": "code"})
+
+    shown = page.evaluate(READ_TEXTS, [row | {"predictions": ["2", "3"]}])
+
+    assert shown == [[PROMPT, [BAD, GOOD]]]
+
+
 @pytest.mark.parametrize(
     "row",
     [
