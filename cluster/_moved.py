@@ -82,6 +82,7 @@ MOVED: dict[str, str] = {
     "cluster.rewards.judge_client": "cluster.rewards.judges.client",
     "cluster.rewards.judge_prompt": "cluster.rewards.judges.prompt",
     "cluster.rewards.judge_verdict": "cluster.rewards.judges.verdict",
+    "cluster.rewards.judges.external": "cluster.rewards.external_judge",
     "cluster.rewards.judges.length_control": "cluster.rewards.blame.length_control",
     "cluster.rewards.math_answers": "cluster.rewards.math.answers",
     "cluster.rewards.math_markers": "cluster.rewards.math.markers",

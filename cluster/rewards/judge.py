@@ -10,10 +10,10 @@ from typing import Any, Protocol
 from cluster.config.judges import JudgeConfig
 from cluster.errors import RevisionChanged, RewardError
 from cluster.rewards.capacity import Capacity
+from cluster.rewards.external_judge import ExternalBackend, make_late_error
 from cluster.rewards.judges.checks import find_judge_problems as find_judge_problems
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.judges.expansion import Expansion, Window
-from cluster.rewards.judges.external import ExternalBackend, make_late_error
 from cluster.rewards.judges.prompt import Prompt, PromptRenderer
 from cluster.rewards.judges.slots import MAX_CONCURRENCY
 from cluster.rewards.judges.tasks import CountTokens, Tasks

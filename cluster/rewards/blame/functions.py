@@ -10,7 +10,6 @@ from cluster.data.failure_kinds import VALUE_ERROR, Failure, classify
 from cluster.data.response import Response
 from cluster.errors import NotReady, RewardError, ScoringFailed
 from cluster.rewards.blame.controls import Controls
-from cluster.rewards.workers.process import Result
 
 UNTESTED_CONTROLS = 3
 """How many other responses of a batch to try when a reward function hangs or crashes on one.
@@ -21,6 +20,7 @@ responses that are known to work are tried from then on.
 NEUTRAL_TEXT = "0"
 """The response text that tests whether a function works, if no other response is available."""
 
+Result = float | RewardError
 ScoreAlone = Callable[[Response], Result | None]
 """Scores one response, and returns None if the function hangs or crashes."""
 

@@ -17,7 +17,7 @@ from cluster.data.failure_kinds import BEHIND_GATEWAY, Failure, classify
 from cluster.data.response import Response
 from cluster.errors import RewardError, ScoringFailed
 from cluster.rewards.blame.controls import Controls
-from cluster.rewards.workers.process import Result
+from cluster.rewards.blame.functions import Result
 
 N_TRIALS = 3
 """How often the response must fail again, each time after the controls have succeeded."""
