@@ -363,7 +363,7 @@ class ChatEncoder:
             except InvalidInput as error:
                 results[index] = error
                 continue
-            encoding = self._build_encoding((ids,))
+            encoding = self._build_encoding((ids,), is_text=isinstance(content, str))
             if content is ids and isinstance(encoding, Encoding) and not encoding.truncated:
                 encoding = replace(encoding, fingerprint="")  # The caller sent these ids.
             results[index] = encoding
@@ -547,13 +547,17 @@ class ChatEncoder:
         return self._build_encoding(self._add_special_tokens(templated.parts), prompt_len, False)
 
     def _build_encoding(
-        self, parts: Sequence[TokenIds], prompt_len: int | None = None, padded: bool = True
+        self,
+        parts: Sequence[TokenIds],
+        prompt_len: int | None = None,
+        padded: bool = True,
+        is_text: bool = True,
     ) -> Encoding | RewardError:
         """Join the id arrays `parts` into an Encoding, and truncate or reject it if it is too long.
 
         `prompt_len` is the number of ids before the response. If it is None, it is found by
         searching the ids for the last turn's role header. `padded` says whether the caller may have
-        appended padding.
+        appended padding, and `is_text` whether it sent text or messages rather than ids.
         """
         n_tokens = sum(map(len, parts))
         if n_tokens > self.max_tokens and self._truncate == "error":
@@ -570,7 +574,7 @@ class ChatEncoder:
             ids = np.concatenate([ids[:n_bos], ids[n_bos + n_dropped :]])
         n_padded = len(ids)
         if self._padding:
-            ids = self._padding.trim(ids)
+            ids = self._padding.trim(ids, is_text)
         elif padded or self._skips_padding:
             end = find_last_non_padding(ids, self._pad_id) + 1
             if end and not self._skips_padding:

@@ -38,9 +38,12 @@ class ChatEnd:
         """Return how many of a chat's last tokens a head skips if its pad token is `pad_id`."""
         return len(self.ids) - 1 - find_last_non_padding(self.ids, pad_id)
 
-    def is_open(self, ids: TokenIds) -> bool:
-        """Return whether a chat closes with EOS, or EOS and a newline, and `ids` do not."""
-        return self.eos_id in self.ids[-2:] and self.eos_id not in ids[-2:].tolist()
+    def is_open(self, ids: TokenIds, is_text: bool) -> bool:
+        """Return whether an EOS after `ids` would end their turn or text, and not be padding."""
+        tail = tuple(ids[-2:].tolist())
+        closing = self.ids[-2:]  # A newline may follow the token that ends a turn.
+        is_closed = self.eos_id in tail or tail == closing
+        return not is_closed and (is_text or self.eos_id in closing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +64,12 @@ class TrainedPadding:
         """The ids that the chat template writes after the token that the head reads."""
         return np.full(self.end.count_skipped(self.pad_id), self.pad_id, np.int32)
 
-    def trim(self, ids: TokenIds) -> TokenIds:
+    def trim(self, ids: TokenIds, is_text: bool) -> TokenIds:
         """Remove the final padding. A caller may pad with the base's token or the adapter's."""
         n_tokens = find_last_non_padding(ids, self.base_pad_id) + 1
         n_kept = self.end.count_skipped(self.base_pad_id)
-        if self.base_pad_id == self.end.eos_id and self.end.is_open(ids[:n_tokens]):
-            n_kept = max(n_kept, 1)  # The first EOS ends the turn, and is no padding.
+        if self.base_pad_id == self.end.eos_id and self.end.is_open(ids[:n_tokens], is_text):
+            n_kept = max(n_kept, 1)
         ids = ids[: n_tokens + n_kept] if n_tokens else ids[:0]
         return ids[: find_last_non_padding(ids, self.pad_id) + 1]
 
@@ -76,7 +79,8 @@ class TrainedPadding:
         if n_padding == UNKNOWN_PADDING:
             n_padding = self.end.count_skipped(self.base_pad_id)
         removed = np.array([self.base_pad_id] * n_padding, np.int32)
-        ids = self.trim(np.concatenate([encoding.input_ids, removed]))
+        restored = np.concatenate([encoding.input_ids, removed])
+        ids = self.trim(restored, is_text=bool(encoding.fingerprint))
         if not len(ids):
             return make_only_padding_error(self.pad_id)
         prompt_len = encoding.prompt_len if encoding.prompt_len < len(ids) else 0

@@ -134,6 +134,18 @@ def test_eos_is_padding_only_after_the_end_of_the_turn(train, load):
     assert rewards_of(score(without_newline)) == score_last_tokens(run, without_newline)
 
 
+def test_plain_text_keeps_its_eos_although_chats_end_without_one(train, load):
+    run = train(SPARE)
+    edit_config(run.base, pad_token_id=EOS_ID)
+    without_eos = read_template("llama3").replace("'<|eot_id|>'", "'<|eot_id|>' * (not loop.last)")
+    text = "The sky is blue.<|eot_id|>"
+    ids = AutoTokenizer.from_pretrained(run.adapter)(text)["input_ids"]
+
+    scores = load(run, chat_template=without_eos, retemplate="never")([text])
+
+    assert rewards_of(scores) == score_last_tokens(run, [ids])
+
+
 def test_a_run_has_one_scoring_version_with_rule_only_routes_and_earlier_actors(train, load):
     [score] = load(train())(CHATS[:1])
     from_earlier_actor = replace(score, scoring_version=SCORING_VERSION)
