@@ -70,6 +70,31 @@ def test_rejected_probes_do_not_cost_an_endless_reply_its_substitute(response, s
     assert server.score(20) == {0: SUBSTITUTE}
 
 
+@pytest.mark.parametrize("min_token_limit", [0, 1024])
+@pytest.mark.parametrize("failure", ["reset", 408, 500, 504, 520])
+def test_a_probe_is_repeated_after_a_passing_failure(failure, min_token_limit):
+    def fail_at_times(server, _):
+        if server.random.random() > 0.1:
+            return None
+        if failure == "reset":
+            raise ConnectionResetError
+        return rejection(failure)
+
+    server = GeneratedJudge(Backend(min_token_limit=min_token_limit), endless=[0, 1])
+    server.reject = fail_at_times
+
+    assert server.score(20) == {0: SUBSTITUTE, 1: SUBSTITUTE}
+
+
+@pytest.mark.parametrize("proxy_s", [10, 29.8, 30, 31])
+@pytest.mark.parametrize("routing", ROUTINGS)
+def test_a_proxy_that_ends_probes_does_not_hide_a_frozen_replica(routing, proxy_s):
+    freeze = Freeze(replica=0, start_s=5, end_s=500)
+    backend = Backend(replicas=2, routing=routing, median_s=2, proxy_s=proxy_s, freezes=(freeze,))
+
+    assert GeneratedJudge(backend).score(256, timeout_s=30) == {}
+
+
 @pytest.mark.thorough
 def test_a_slow_server_that_recovers_within_the_patience_rates_every_sample():
     freeze = Freeze(replica=0, start_s=5, end_s=550)

@@ -34,10 +34,10 @@ from cluster.rewards.judges.replies import (
     count_generated,
     get_effective_status,
     is_account_error,
-    is_busy,
     is_refusal,
     is_retryable,
     is_truncated,
+    may_refuse_limit,
     parse_retry_after,
     raise_request_error,
     read_completion,
@@ -198,13 +198,13 @@ class JudgeClient:
         """
         names = [name for name in ("max_tokens", "max_completion_tokens") if name in self._options]
         limits = dict.fromkeys(names or ["max_tokens"], PROBE_TOKENS)
-        status = await self._post_probe(
-            {**limits, "messages": [*map(_to_openai_message, messages)]}
-        )
-        if is_refusal(status):
+        limited = {**limits, "messages": [*map(_to_openai_message, messages)]}
+        status = await self._post_probe(limited, is_final=may_refuse_limit)
+        if may_refuse_limit(status):
             # A gateway may refuse on its own. Prompts that differ reach all replicas behind it.
             content = f"{next(self._probe_numbers)}. {PROBE}"
-            status = await self._post_probe({"messages": [{"role": "user", "content": content}]})
+            stand_in = {"messages": [{"role": "user", "content": content}]}
+            status = await self._post_probe(stand_in, is_final=is_refusal)
         if status == HTTPStatus.OK:
             self._timer.extend_probing()
         return status == HTTPStatus.OK
@@ -260,29 +260,39 @@ class JudgeClient:
             if status == 200:
                 self._parse_completion(body, PROBE, sent_at)
 
-    async def _post_probe(self, changes: Mapping[str, Any]) -> int:
-        """Return a probe's status. It is repeated for `timeout_s` while the server is busy."""
+    async def _post_probe(self, changes: Mapping[str, Any], is_final: Callable[[int], bool]) -> int:
+        """Return a probe's status. It is repeated for `timeout_s`, unless a failure `is_final`."""
         request = {**self._options, **changes}
         backoff = FIRST_PAUSE_S
         await asyncio.sleep(self._paused_until - time.monotonic())
-        with suppress(TimeoutError, aiohttp.ClientError, OSError):
+        with suppress(TimeoutError):
             async with asyncio.timeout(self._config.timeout_s):
                 while True:
-                    status, headers, body = await self._post(request)
-                    status = get_effective_status(status, body)
+                    status, headers, body = await self._post_probe_once(request)
                     if status == HTTPStatus.OK:
-                        completion, usage = read_completion(body, self._quote)
-                        self._record_usage(usage, prompt="")
-                        if not completion.server_fault:
-                            return status
-                    elif "max_tokens" in request and asks_for_renamed_limit(body):
+                        return status
+                    if "max_tokens" in request and asks_for_renamed_limit(body):
                         request["max_completion_tokens"] = request.pop("max_tokens")
                         continue
-                    elif not is_busy(status):
+                    if is_final(status):
                         return status
                     await asyncio.sleep(max(backoff, parse_retry_after(headers)))
                     backoff = min(2 * backoff, MAX_BACKOFF_FACTOR * FIRST_PAUSE_S)
         return HTTPStatus.REQUEST_TIMEOUT
+
+    async def _post_probe_once(self, request: dict[str, Any]) -> tuple[int, Mapping[str, str], str]:
+        """Return the response, with status 502 for a lost connection or an aborted reply."""
+        try:
+            status, headers, body = await self._post(request)
+        except (aiohttp.ClientError, OSError):
+            return HTTPStatus.BAD_GATEWAY, {}, ""
+        status = get_effective_status(status, body)
+        if status == HTTPStatus.OK:
+            completion, usage = read_completion(body, self._quote)
+            self._record_usage(usage, prompt="")
+            if completion.server_fault:
+                return HTTPStatus.BAD_GATEWAY, headers, ""
+        return status, headers, body
 
     def _is_throttled(self, status: int, headers: Mapping[str, str], body: str) -> bool:
         """Return whether a rejection asks to come back later, whatever it says about a quota."""

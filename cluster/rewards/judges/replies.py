@@ -25,7 +25,6 @@ TOO_LONG_REMEDY = (
 )
 
 _RETRYABLE_STATUSES = (408, 409, 425, 429)
-_BUSY_STATUSES = (402, 409, 425, 429, 502, 503, 529)
 _NORMAL_FINISH_REASONS = ("stop", "eos", "eos_token", "stop_sequence", "end_turn", "complete")
 _CUT_OFF_FINISH_REASONS = ("length", "model_length", "max_tokens")
 _EARLY_FINISH_REASONS = (*_CUT_OFF_FINISH_REASONS, "content_filter", "refusal", "tool_calls")
@@ -114,14 +113,14 @@ def is_retryable(status: int) -> bool:
     return status >= 500 or status in _RETRYABLE_STATUSES
 
 
-def is_busy(status: int) -> bool:
-    """Return whether a status says to try again, rather than that a request took too long."""
-    return status in _BUSY_STATUSES
-
-
 def is_refusal(status: int) -> bool:
-    """Return whether a status objects to the request. 500 may come from parsing a cut-off reply."""
-    return status == 500 or (status >= 400 and not is_retryable(status) and not is_busy(status))
+    """Return whether a status objects to the request. Some providers throttle with 402."""
+    return status >= 400 and status != 402 and not is_retryable(status)
+
+
+def may_refuse_limit(status: int) -> bool:
+    """Return whether a small token limit can explain a status, as a cut-off reply does a 500."""
+    return status == 500 or is_refusal(status)
 
 
 def reports_no_quota(text: str) -> bool:
