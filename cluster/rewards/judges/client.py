@@ -201,7 +201,8 @@ class JudgeClient:
         limited = {**limits, "messages": [*map(_to_openai_message, messages)]}
         status = await self._post_probe(limited, is_final=may_refuse_limit)
         if may_refuse_limit(status):
-            # A gateway may refuse on its own. Prompts that differ reach all replicas behind it.
+            # A gateway may refuse on its own. Prompts that differ spread over the replicas behind
+            # it, but can all miss the one to which it routes `messages`.
             content = f"{next(self._probe_numbers)}. {PROBE}"
             stand_in = {"messages": [{"role": "user", "content": content}]}
             status = await self._post_probe(stand_in, is_final=is_refusal)
