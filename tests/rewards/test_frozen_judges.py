@@ -95,6 +95,25 @@ def test_a_proxy_that_ends_probes_does_not_hide_a_frozen_replica(routing, proxy_
     assert GeneratedJudge(backend).score(256, timeout_s=30) == {}
 
 
+@pytest.mark.parametrize("requests_per_s", [0.5, 1])
+def test_probes_that_exhaust_a_rate_limit_are_not_taken_for_silence(requests_per_s):
+    server = GeneratedJudge(Backend(requests_per_s=requests_per_s), endless=range(8))
+
+    assert server.score(128, timeout_s=30) == dict.fromkeys(range(8), SUBSTITUTE)
+
+
+def test_probes_that_are_always_throttled_end_as_an_outage():
+    server = GeneratedJudge(Backend(), endless=[0])
+    post = server.post
+
+    async def throttle_probes(request):
+        return rejection(429) if "max_tokens" in request else await post(request)
+
+    server.post = throttle_probes
+
+    assert server.score(20, timeout_s=30) == {0: "not_ready"}
+
+
 @pytest.mark.thorough
 def test_a_slow_server_that_recovers_within_the_patience_rates_every_sample():
     freeze = Freeze(replica=0, start_s=5, end_s=550)

@@ -60,6 +60,8 @@ PROBE = "Reply with OK."
 """The prompt that shows whether a server that has long been silent still works."""
 PROBE_TOKENS = 16
 """The token limit of a probe of a sample's prompt."""
+MAX_PROBE_TRIES = 16
+"""The pauses between this many tries take three minutes, and so outlast a limit per minute."""
 MAX_BACKOFF_FACTOR = 32
 
 RecordUsage = Callable[[int, int], None]
@@ -135,7 +137,8 @@ class JudgeClient:
     ) -> Completion:
         """Request a completion, retrying transient failures until the monotonic `deadline`.
 
-        `is_repeated` says that an earlier reply to these messages was abandoned.
+        `is_repeated` says that an earlier reply to these messages was abandoned. Each try then has
+        the whole `timeout_s`, even beyond `deadline`.
 
         Raises:
             NotReady: The server did not reply in time.
@@ -149,8 +152,10 @@ class JudgeClient:
             deadline = await self._wait_for_turn(deadline)
             request = self._options | {"messages": sent}
             ticket = self._capacity.note_sent(self._slots.n_held)
+            # Probes may have used up a rate limit, and a shortened attempt would void them.
+            ends_at = ticket.sent_at + self._config.timeout_s if is_repeated else deadline
             try:
-                async with self._timer.limit(deadline, is_repeated):
+                async with self._timer.limit(ends_at, is_repeated):
                     status, headers, body = await self._post(request)
             except TimeoutError:
                 return self._abandon(ticket, deadline)
@@ -262,23 +267,33 @@ class JudgeClient:
                 self._parse_completion(body, PROBE, sent_at)
 
     async def _post_probe(self, changes: Mapping[str, Any], is_final: Callable[[int], bool]) -> int:
-        """Return a probe's status. It is repeated for `timeout_s`, unless a failure `is_final`."""
+        """Return a probe's status, and repeat it unless a failure `is_final`.
+
+        Its tries share `timeout_s`. The pauses do not count, because a rate limit is no silence.
+        """
         request = {**self._options, **changes}
         backoff = FIRST_PAUSE_S
-        await asyncio.sleep(self._paused_until - time.monotonic())
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._config.timeout_s):
-                while True:
+        left_s = self._config.timeout_s
+        pause_s = self._paused_until - time.monotonic()
+        for _ in range(MAX_PROBE_TRIES):
+            await asyncio.sleep(pause_s)
+            sent_at = time.monotonic()
+            try:
+                async with asyncio.timeout(left_s):
                     status, headers, body = await self._post_probe_once(request)
-                    if status == HTTPStatus.OK:
-                        return status
-                    if "max_tokens" in request and asks_for_renamed_limit(body):
-                        request["max_completion_tokens"] = request.pop("max_tokens")
-                        continue
-                    if is_final(status):
-                        return status
-                    await asyncio.sleep(max(backoff, parse_retry_after(headers)))
-                    backoff = min(2 * backoff, MAX_BACKOFF_FACTOR * FIRST_PAUSE_S)
+            except TimeoutError:
+                break
+            left_s -= time.monotonic() - sent_at
+            if status == HTTPStatus.OK:
+                return status
+            if "max_tokens" in request and asks_for_renamed_limit(body):
+                request["max_completion_tokens"] = request.pop("max_tokens")
+                pause_s = 0.0
+                continue
+            if is_final(status):
+                return status
+            pause_s = max(backoff, parse_retry_after(headers))
+            backoff = min(2 * backoff, MAX_BACKOFF_FACTOR * FIRST_PAUSE_S)
         return HTTPStatus.REQUEST_TIMEOUT
 
     async def _post_probe_once(self, request: dict[str, Any]) -> tuple[int, Mapping[str, str], str]:
