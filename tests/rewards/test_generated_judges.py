@@ -9,13 +9,17 @@ import pytest
 from support.generated_judge import Backend, GeneratedJudge, draw_backend
 from support.simulated_judge import SimulatedJudge
 
+from cluster.serving import progress
+
 pytestmark = pytest.mark.thorough
 
 N_SEEDS = int(os.environ.get("JUDGE_SEEDS", "6"))
 MAX_SLOWDOWN = 1.15
 
 
-def test_every_sample_gets_its_verdict_and_growth_rarely_costs_time():
+def test_every_sample_gets_its_verdict_and_growth_rarely_costs_time(monkeypatch):
+    # The patience ends at the same time with fewer checks, which saves CPU time.
+    monkeypatch.setattr(progress, "MAX_CHECK_INTERVAL_S", 300)
     slower = []
     for seed in range(N_SEEDS):
         backend = draw_backend(seed)
@@ -25,7 +29,9 @@ def test_every_sample_gets_its_verdict_and_growth_rarely_costs_time():
         assert growing.score_step() == {}, backend
         assert fixed.score_step(concurrency=32) == {}, backend
 
-        if growing.elapsed_s > MAX_SLOWDOWN * fixed.elapsed_s:
+        slowdown = growing.elapsed_s / fixed.elapsed_s
+        print(f"Seed {seed}: {slowdown:.2f} times the time of a fixed concurrency")
+        if slowdown > MAX_SLOWDOWN:
             slower.append(seed)
 
     print(f"Seeds that were slower than a fixed concurrency: {slower}")
