@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 import os
-import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -30,6 +29,7 @@ from cluster.errors import (
     ScoringFailed,
     error_of,
 )
+from cluster.forks import ForkSafeLock
 from cluster.types import Component, Score
 
 MAX_FAILURE_RATE = 0.9
@@ -83,7 +83,7 @@ class CircuitBreaker:
         self._n_overlong = 0
         self._awaited_calls: set[object] | None = None
         self._nothing_fits = False
-        self._lock = threading.Lock()
+        self._lock = ForkSafeLock()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._max_rate, self._setting)

@@ -11,7 +11,6 @@ import hashlib
 import io
 import os
 import re
-import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +21,7 @@ import numpy as np
 from cluster.data.media import map_media
 from cluster.data.sample import Sample
 from cluster.errors import IncompleteInput, TooLong
+from cluster.forks import ForkSafeLock
 
 MAX_IMAGES = 32
 """The most images of one sample that a judge gets."""
@@ -214,7 +214,7 @@ def _encode(value: Any, share: int) -> str:
 
 
 _cache: dict[tuple[str, int], str] = {}
-_cache_lock = threading.Lock()
+_cache_lock = ForkSafeLock()
 
 
 def _encode_pixels(image: Any, share: int, is_file: bool = False) -> str:

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import logging
 import re
-import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from functools import cache
 
 from cluster.errors import RewardError, TooLong
+from cluster.forks import ForkSafeLock
 from cluster.types import Score
 
 logger = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ class RewardLog:
         self._shows_messages = shows_messages
         self._uses: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
         self._first_values: dict[tuple[str, str], list[float]] = defaultdict(list)
-        self._lock = threading.Lock()
+        self._lock = ForkSafeLock()
 
     def record_components(self, results: Iterable[Score | RewardError]) -> None:
         """Count the service's uses of `if_failed`, and watch its functions' first values."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -21,6 +20,7 @@ from cluster.data.converter import Reading
 from cluster.data.response import Response, parse_response, split_reasoning
 from cluster.data.results import catch_invalid
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, RewardError
+from cluster.forks import ForkSafeLock
 from cluster.integrations.service import HookService
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, Client
 from cluster.serving.client.http.response import MissingRoute
@@ -37,7 +37,7 @@ class _Known:
     answer_only: bool | None = None
     asked_at: float = -math.inf
     check_at: float = -math.inf
-    lock: threading.Lock = field(default_factory=threading.Lock)
+    lock: ForkSafeLock = field(default_factory=ForkSafeLock)
 
 
 _services: WeakKeyDictionary[Any, _Known] = WeakKeyDictionary()

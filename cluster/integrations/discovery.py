@@ -24,7 +24,10 @@ from cluster.serving.client.http.route_table import STARTUP_GRACE_S
 from cluster.serving.client.locate import POLL_INTERVAL_S, URL_VARIABLE, find_local_url
 from cluster.serving.client.locate import is_app_served as is_app_served
 from cluster.serving.names import APP, APP_VARIABLE, KEY_VARIABLE
-from cluster.serving.runtime.connected_ray import get_connected_ray
+from cluster.serving.runtime.connected_ray import (
+    get_connected_ray,
+    is_ray_inherited,
+)
 from cluster.serving.runtime.job_entry import get_own_job
 from cluster.serving.runtime.versions import has_supported_ray
 
@@ -76,7 +79,7 @@ class Discovery:
         job = None if url else get_own_job()
         own_app = job.find_app(app) if job else None
         if job and own_app:
-            is_on_ray = not job.token_file and is_app_served(own_app)
+            is_on_ray = not (job.token_file or is_ray_inherited()) and is_app_served(own_app)
             own_url = None if is_on_ray else job.get_url(own_app)
             return own_url, own_app, os.environ.get(KEY_VARIABLE)
         name = app or os.environ.get(APP_VARIABLE) or None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -22,6 +21,7 @@ from cluster.data.fields import to_builtin
 from cluster.data.limits import MAX_NESTING, is_too_deep
 from cluster.data.trainer_values import ALL_COLUMNS, CONSIDERED, add_trainer_values
 from cluster.errors import IncompleteInput, InvalidInput, RewardError
+from cluster.forks import ForkSafeLock
 from cluster.serving.client.http.response import MissingRoute
 from cluster.serving.reward_state import request_reward_state
 from cluster.types import Score
@@ -55,7 +55,7 @@ class FunctionInputs:
         self._has_answer = self._has_checked_files = False
         self._seen: set[str] = set()
         self._n_asked = 0
-        self._asking = threading.Lock()
+        self._asking = ForkSafeLock()
 
     def score(
         self,

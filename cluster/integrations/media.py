@@ -6,7 +6,6 @@ with a service that does not know media.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -22,6 +21,7 @@ from cluster.data.media import (
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.errors import InvalidInput
+from cluster.forks import ForkSafeLock
 from cluster.integrations.service import HookService
 from cluster.serving.client.media import ClientMedia
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 _COLUMN_KEYS = {"images": "images", "videos": "videos", "audios": "audio", "audio": "audio"}
 _plans: WeakKeyDictionary[HookService, ClientMedia] = WeakKeyDictionary()
-_fetching = threading.Lock()
+_fetching = ForkSafeLock()
 
 Media = dict[str, list[Any]]
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import logging
 import sys
-import threading
 from collections.abc import Iterable
 
 from cluster.errors import RewardError, escape_controls
+from cluster.forks import ForkSafeLock
 from cluster.types import Score
 
 logger = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ class OriginLog:
 
     def __init__(self) -> None:
         self.service = ""
-        self._lock = threading.Lock()
+        self._lock = ForkSafeLock()
         self._origins: dict[str, str] = {}
         self._n_warnings: dict[str, int] = {}
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -25,6 +24,7 @@ from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, rewards_of, select_rewards
 from cluster.data.trainer_values import add_trainer_rewards
 from cluster.errors import ConfigError, RewardError
+from cluster.forks import ForkSafeLock
 from cluster.integrations.coalescer import Coalescer as Coalescer
 from cluster.integrations.discovery import Discovery, is_app_served
 from cluster.integrations.function_inputs import FunctionInputs, ListOffers
@@ -113,7 +113,7 @@ class HookService:
         self._arguments = (url, app, key)
         self._policy = policy
         self.columns = RewardColumns()
-        self._connecting = threading.Lock()
+        self._connecting = ForkSafeLock()
         self._wait_log = WaitLog()
         self._origin_log = OriginLog()
         self._discovery = Discovery(url, app, key)

@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from cluster.errors import InvalidInput, RewardError
+from cluster.forks import ForkSafeLock, watch_forks
 from cluster.integrations.origin_log import inform
 from cluster.serving.client.contract import Client
 from cluster.serving.progress import Progress
@@ -40,7 +41,7 @@ class WaitLog:
     def __init__(self) -> None:
         self._service = "the reward service"
         self._client: Client | None = None
-        self._lock = threading.Lock()
+        self._lock = ForkSafeLock()
         self._n_calls = 0
         self._since = 0.0
         self._progress_at = -math.inf
@@ -50,6 +51,7 @@ class WaitLog:
         self._answer = ""
         self._watcher: threading.Thread | None = None
         self._probe: threading.Thread | None = None
+        watch_forks(self)
 
     def set_service(self, where: str, client: Client) -> None:
         """Set the service's place in messages, and the client that asks it for its state."""
@@ -84,6 +86,10 @@ class WaitLog:
                 )
             self._has_warned = False
             self._begin_wait()
+
+    def _reset_after_fork(self) -> None:
+        self._n_calls = 0
+        self._has_warned = False
 
     def _begin_wait(self) -> None:
         self._since = self._progress_at = time.monotonic()

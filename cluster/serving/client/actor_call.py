@@ -25,6 +25,7 @@ from cluster.serving.old_actors import (
     submit_with_caller,
 )
 from cluster.serving.retry import compute_backoff_s, unwrap_ray_error
+from cluster.serving.runtime.connected_ray import reject_inherited_ray
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.types import Conversation, Score
 
@@ -64,6 +65,7 @@ class ActorCall:
     """
 
     def __init__(self, actor: Any, method: str, arguments: Mapping[str, Any]) -> None:
+        reject_inherited_ray()
         self._method = method
         self._uses_wire = has_wire_format(actor)
         is_stream = method in ("score_stream", "score_merged")

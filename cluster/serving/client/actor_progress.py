@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import threading
 import time
 from concurrent.futures import Future
 from typing import Any
@@ -17,6 +16,7 @@ import ray
 from ray.exceptions import PendingCallsLimitExceeded
 
 from cluster.errors import DeadlineExceeded, InvalidInput
+from cluster.forks import ForkSafeLock
 from cluster.serving.calls import ScoreResult, make_deadline_error
 from cluster.serving.client.actor_call import (
     MAX_ACTOR_DEATHS,
@@ -54,7 +54,7 @@ class ActorProgress:
     def __init__(self, patience_s: float | None) -> None:
         self.patience_s = math.inf if patience_s is None else max(patience_s, 0.1)
         self._latest = _UNRESPONSIVE
-        self._lock = threading.Lock()
+        self._lock = ForkSafeLock()
         self._query: tuple[ActorCall, Future[Any]] | None = None
         self._asked_at = self._returned_at = -math.inf
         self._processes: set[str] = set()

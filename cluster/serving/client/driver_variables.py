@@ -13,7 +13,10 @@ from functools import cache
 from typing import Any
 
 from cluster.serving.names import APP_VARIABLE, JOB_PREFIX, KEY_VARIABLE, URL_VARIABLE
-from cluster.serving.runtime.connected_ray import get_connected_ray
+from cluster.serving.runtime.connected_ray import (
+    get_connected_ray,
+    is_ray_inherited,
+)
 from cluster.serving.runtime.job_entry import RUN_VARIABLE
 
 logger = logging.getLogger(__name__)
@@ -37,7 +40,8 @@ def adopt_driver_variables(only_under_run: bool = False, *, is_quick: bool = Fal
     The variables that `reward-cluster run` has set replace the worker's. With `is_quick`, another
     node is asked only if this Ray cluster has the service of a job.
     """
-    if ray := get_connected_ray():
+    ray = get_connected_ray()
+    if ray and not is_ray_inherited():
         from cluster.serving.runtime.ray_private import get_worker_mode
 
         if get_worker_mode() == ray.WORKER_MODE:

@@ -19,7 +19,11 @@ from cluster.serving.client.http.call import DEFAULT_URL as DEFAULT_URL
 from cluster.serving.client.http.response import HttpResponse
 from cluster.serving.names import APP, JOB_PREFIX
 from cluster.serving.names import URL_VARIABLE as URL_VARIABLE
-from cluster.serving.runtime.connected_ray import get_connected_ray
+from cluster.serving.runtime.connected_ray import (
+    get_connected_ray,
+    is_ray_inherited,
+    reject_inherited_ray,
+)
 from cluster.serving.runtime.job_entry import JobEntry, get_own_job, list_local_jobs
 from cluster.serving.runtime.registry import list_services
 from cluster.serving.runtime.versions import has_supported_ray, require_supported_ray
@@ -90,6 +94,7 @@ def is_app_served(app: str) -> bool:
     """
     if not get_connected_ray() or not has_supported_ray():
         return False
+    reject_inherited_ray()  # Another service may answer over HTTP, so this must not guess.
     from cluster.serving.client.named_actors import find_actor
     from cluster.serving.runtime.ray_session import list_applications
 
@@ -100,7 +105,7 @@ def is_app_served(app: str) -> bool:
 def list_jobs() -> list[JobEntry]:
     """Return the user's jobs on this machine, and the jobs on this process's Ray cluster."""
     jobs = list_local_jobs()
-    if get_connected_ray():
+    if get_connected_ray() and not is_ray_inherited():
         from cluster.serving.runtime.ray_private import get_gcs_value, list_gcs_keys
 
         records = filter(None, map(get_gcs_value, list_gcs_keys(JOB_PREFIX)))

@@ -31,6 +31,7 @@ from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decod
 from cluster.serving.old_actors import has_wire_format
 from cluster.serving.progress import Progress
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
+from cluster.serving.runtime.connected_ray import reject_inherited_ray
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.types import Conversation, ModelInfo
 
@@ -138,6 +139,7 @@ class RewardService(Client):
         """
         from cluster.serving.control.weight_chunks import pack_into_chunks
 
+        reject_inherited_ray()
         refs = [ray.put(chunk) for chunk in pack_into_chunks(tensors)]
         self._control("update_weights", deadline_s, tensors=refs, version=version, partial=partial)
 

@@ -23,6 +23,7 @@ from cluster.serving.client.identity import find_attempt
 from cluster.serving.client.locate import find_local_url, is_app_served
 from cluster.serving.client.named_actors import find_actor, make_actor_name
 from cluster.serving.names import APP, APP_VARIABLE, KEY_VARIABLE, URL_VARIABLE
+from cluster.serving.runtime.connected_ray import reject_inherited_ray
 from cluster.serving.runtime.job_entry import JobEntry, get_own_job, resolve_app
 from cluster.serving.runtime.ray_private import (
     delete_gcs_value,
@@ -124,6 +125,7 @@ def choose_service(
 
     If none is found and the caller may wait, this is the search that its actor continues.
     """
+    reject_inherited_ray()
     adopt_driver_variables(only_under_run=not url)
     if url:
         if not ray.is_initialized():

@@ -18,7 +18,6 @@ import secrets
 import shlex
 import socket
 import sys
-import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -30,6 +29,7 @@ from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
 from cluster.cores import count_cores
 from cluster.errors import ConfigError, NotReady
+from cluster.forks import ForkSafeLock
 from cluster.serving.names import APP
 from cluster.serving.runtime import ray_patches, ray_private
 from cluster.serving.runtime.job_entry import JobEntry, get_own_job, list_local_jobs, resolve_app
@@ -64,7 +64,7 @@ TOKEN_FILE = "auth_token"
 VERSION_MATCH_VARIABLE = "RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL"
 JOIN_VARIABLES = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH", VERSION_MATCH_VARIABLE)
 """The variables that `join` may change."""
-_joining = threading.Lock()
+_joining = ForkSafeLock()
 _private_sessions: set[str | None] = set()
 
 

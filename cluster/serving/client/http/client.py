@@ -32,6 +32,7 @@ from cluster.serving.client.http.call import (
     ScoreCall,
     to_request_timeout,
 )
+from cluster.serving.client.http.connections import Connections
 from cluster.serving.client.http.response import HttpResponse, parse_control_response, parse_model
 from cluster.serving.client.http.route_table import find_route_table_url, make_unrouted_error
 from cluster.serving.client.http.seen_progress import get_progress
@@ -42,11 +43,15 @@ from cluster.types import Conversation, ModelInfo
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
 
+_NOT_PICKLED = ("url", "_connections", "_media", "_padding")
+"""What a client has not been given, such as the address and the key of its job's service."""
+
 
 class HttpClient(Client):
     """A blocking client over HTTP. It can replace `RewardService` and does not need Ray.
 
     Calls share the client's connections. `close`, a `with` block or garbage collection closes them.
+    A forked process opens its own, and so does an unpickled copy, which has only the arguments.
     `sleep`, `wake` and `reward_plan` wait no longer than the service's `http.deadline_s` setting.
 
     Args:
@@ -56,7 +61,8 @@ class HttpClient(Client):
         patience_s: Seconds for which a call without a deadline waits for a model or reward that
             makes no progress, or for a service that does not respond. The default is 600, or the
             service's `http.deadline_s` if that is shorter and the service has accepted the request.
-        client: An httpx client to use instead of `url` and `key`. It keeps its own timeouts.
+        client: An httpx client to use instead of `url` and `key`. It keeps its own timeouts. It
+            cannot be pickled, and forked processes must not share it.
         pause: The function that waits between retries, given the seconds.
 
     Raises:
@@ -72,11 +78,27 @@ class HttpClient(Client):
         client: httpx.Client | None = None,
         pause: Callable[[float], object] = time.sleep,
     ) -> None:
-        self._has_custom_timeouts = client is not None
-        self._client = client or _make_client(Address.parse(url, key))
-        self.url = str(self._client.base_url).rstrip("/")
-        self._patience_s, self._pause = patience_s, pause
+        self._given_address = url, key
+        self._given_client = client
+        self._patience_s = patience_s
+        self._pause = pause
         self._timeout_s = DEFAULT_TIMEOUT_S if patience_s is None else patience_s
+        self._find_service()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name not in _NOT_PICKLED}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        vars(self).update(state)
+        self._find_service()
+
+    def _find_service(self) -> None:
+        self._connections = Connections(self._given_client or Address.parse(*self._given_address))
+        self.url = str(self._client.base_url).rstrip("/")
+
+    @property
+    def _client(self) -> httpx.Client:
+        return self._connections.get_client()
 
     def ready(self) -> bool:
         try:
@@ -120,7 +142,7 @@ class HttpClient(Client):
         )
 
     def close(self) -> None:
-        self._client.close()
+        self._connections.close()
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
         call = ScoreCall(self.url, items, options, self._patience_s)
@@ -139,7 +161,7 @@ class HttpClient(Client):
 
     def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
         options: dict[str, Any] = {"headers": call.build_headers()}
-        if not self._has_custom_timeouts:
+        if self._given_client is None:
             options["timeout"] = _make_timeout(call.timeout_s)
         try:
             sent = self._client.post(SCORE_PATH, content=body, **options)
@@ -204,14 +226,3 @@ def fetch_version(client: HttpClient) -> str:
     """Return the version in the service's OpenAPI schema, where every release states it."""
     schema = client._send_control_request(("GET", "/openapi.json"), PROBE_TIMEOUT_S)
     return str(schema["info"]["version"])
-
-
-def _make_client(address: Address) -> httpx.Client:
-    return httpx.Client(
-        base_url=address.url,
-        headers=address.headers,
-        proxy=address.proxy,
-        trust_env=False,  # `Address` has already read the environment
-        verify=address.make_ssl_context() or False,
-        limits=httpx.Limits(max_connections=None),
-    )

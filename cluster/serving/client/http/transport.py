@@ -24,6 +24,7 @@ except ModuleNotFoundError:
     ) from None
 
 from cluster.errors import ConfigError, DeadlineExceeded, NotReady
+from cluster.forks import keep_forever, watch_forks
 from cluster.serving.call_merger import MergedCalls
 from cluster.serving.calls import CallOptions, EmitPart, ScoreResult
 from cluster.serving.client.address import Address
@@ -87,6 +88,7 @@ class HttpTransport:
         self._on_outage = on_outage
         self._slots = RequestSlots()
         self._merges_only_singles = False
+        watch_forks(self)
 
     async def model(self) -> ModelInfo:
         return parse_model(self.url, await self.send_control_request(MODEL_ROUTE, PROBE_TIMEOUT_S))
@@ -296,6 +298,13 @@ class HttpTransport:
                 connector=aiohttp.TCPConnector(limit=count_allowed_connections(), ssl=ssl_context),
             )
         return self._session
+
+    def _reset_after_fork(self) -> None:
+        if self._session is not None:
+            keep_forever(self._session)
+        self._session = None
+        self._loop = None
+        self._in_flight = set()
 
     def _discard_session(self) -> None:
         """Close the session from synchronous code, without waiting for its connections."""

@@ -1,0 +1,45 @@
+"""The connections of a blocking HTTP client. Each process has its own."""
+
+from __future__ import annotations
+
+from cluster.forks import ForkSafeLock, keep_forever, watch_forks
+from cluster.serving.client.address import Address, httpx
+
+
+class Connections:
+    """Holds an httpx client for an address, or the user's own, which is never replaced."""
+
+    def __init__(self, target: Address | httpx.Client) -> None:
+        self._target = target
+        self._lock = ForkSafeLock()
+        self._client: httpx.Client | None = None
+        watch_forks(self)
+
+    def get_client(self) -> httpx.Client:
+        """Return this process's client."""
+        if not isinstance(self._target, Address):
+            return self._target
+        with self._lock:
+            if self._client is None:
+                self._client = _make_client(self._target)
+            return self._client
+
+    def close(self) -> None:
+        """Close this process's connections permanently."""
+        self.get_client().close()
+
+    def _reset_after_fork(self) -> None:
+        if self._client is not None and not self._client.is_closed:
+            keep_forever(self._client)
+            self._client = None
+
+
+def _make_client(address: Address) -> httpx.Client:
+    return httpx.Client(
+        base_url=address.url,
+        headers=address.headers,
+        proxy=address.proxy,
+        trust_env=False,  # `Address` has already read the environment
+        verify=address.make_ssl_context() or False,
+        limits=httpx.Limits(max_connections=None),
+    )
