@@ -24,7 +24,7 @@ from starlette.middleware import Middleware
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from cluster.errors import NotReady
+from cluster.errors import NotReady, RewardError
 from cluster.serving.http.dialects.table import map_endpoints, map_error_formatters
 from cluster.serving.http.errors import (
     ErrorFormatter,
@@ -151,6 +151,11 @@ def _make_not_found_response(scope: Scope, request_id: str, prefixes: list[str])
 
 def _make_unavailable_response(scope: Scope, request_id: str) -> Response:
     error = NotReady("the HTTP ingress of the service has exited or is still starting; try again")
+    return make_gateway_response(error, scope, request_id)
+
+
+def make_gateway_response(error: RewardError, scope: Scope, request_id: str) -> Response:
+    """Return the error of a request that has not reached the Ingress, in its client's format."""
     scope = {**scope, "state": {"request_id": request_id}}
     set_error_formatter(scope, _find_error_formatter(scope["path"]))
     return make_error_response(error, scope)

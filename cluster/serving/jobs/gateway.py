@@ -21,11 +21,11 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.types import Message, Receive, Scope, Send
 
 from cluster.config import HttpConfig
-from cluster.errors import ConfigError, NotReady
+from cluster.errors import ConfigError, NotReady, TooSlow
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.http.errors import REQUEST_ID_HEADER, read_or_create_request_id
-from cluster.serving.http.proxy_errors import ProxyErrors
+from cluster.serving.http.proxy_errors import ProxyErrors, make_gateway_response
 from cluster.serving.jobs.peers import Peers
 from cluster.serving.names import INGRESS
 from cluster.serving.runtime.job_entry import JobEntry
@@ -86,11 +86,14 @@ class Gateway:
         request = Request(scope, receive)
         first = scope["path"][1:].partition("/")[0]
         app, root = (first, f"/{first}") if first in self._configs else (self._job.name, "")
+        request_id = read_or_create_request_id(request.headers)
         try:
             messages = await self._forward(request, app, root)
+        except TooSlow as error:
+            await make_gateway_response(error, scope, request_id)(scope, receive, send)
+            return
         except (ClientDisconnect, TimeoutError, NotReady, RayError, RayServeException):
             return  # `ProxyErrors` responds with 503.
-        request_id = read_or_create_request_id(request.headers)
         messages[0]["headers"].append((REQUEST_ID_HEADER.lower().encode(), request_id.encode()))
         for message in messages:
             await send(message)
@@ -138,11 +141,17 @@ class Gateway:
 async def _read_body(request: Request, config: HttpConfig) -> bytes:
     """Return the body, or enough of it for the Ingress to find it too long."""
     body = bytearray()
-    async with asyncio.timeout(config.body_timeout_s):
-        async for chunk in request.stream():
-            body += chunk
-            if len(body) > config.max_body_bytes:
-                break
+    try:
+        async with asyncio.timeout(config.body_timeout_s):
+            async for chunk in request.stream():
+                body += chunk
+                if len(body) > config.max_body_bytes:
+                    break
+    except TimeoutError:
+        raise TooSlow(
+            f"the upload of the request body took over {config.body_timeout_s:g} s; send smaller "
+            "requests, or raise http.body_timeout_s"
+        ) from None
     return bytes(body)
 
 

@@ -9,6 +9,7 @@ changed. A running service documents the protocol at `/openapi.json`.
 
 from __future__ import annotations
 
+import copy
 import logging
 import math
 import time
@@ -23,10 +24,8 @@ from cluster.data.group_ids import check_grouping
 from cluster.data.transforms import add_transformed_rewards, parse_transforms, uses_groups
 from cluster.errors import (
     DeadlineExceeded,
-    IncompleteInput,
     InvalidInput,
     NotReady,
-    RevisionChanged,
     RewardError,
     TooLong,
     TooSlow,
@@ -35,16 +34,23 @@ from cluster.errors import (
 from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client import identity
+from cluster.serving.client.http.call_state import CallState
+from cluster.serving.client.http.pacing import TOKEN_WAIT_S, Pacing
 from cluster.serving.client.http.polling import (
     MAX_POLL_GRACE_S,
     NO_RESPONSE,
     POLL_BODY,
     POLL_GRACE_S,
     Polling,
+    make_cancel_headers,
     parse_progress,
 )
 from cluster.serving.client.http.request import make_body, serialize_items
-from cluster.serving.client.http.request_queue import MAX_BODY_BYTES, Request, RequestQueue
+from cluster.serving.client.http.request_queue import (
+    MAX_BODY_BYTES,
+    Request,
+    list_indices,
+)
 from cluster.serving.client.http.response import (
     DEFAULT_RETRY_AFTER_S,
     REWARD_PLAN_PATH,
@@ -59,7 +65,8 @@ from cluster.serving.client.http.route_table import (
     is_starting,
     make_unrouted_error,
 )
-from cluster.serving.client.http.seen_progress import note_progress
+from cluster.serving.client.http.seen_progress import get_progress, note_progress
+from cluster.serving.client.http.upload_window import MIN_BODY_BYTES, Stage, UploadWindow
 from cluster.serving.deadline import GRACE_S, check_deadline
 from cluster.serving.progress import DEFAULT_PATIENCE_S, MAX_CHECK_INTERVAL_S, Progress, StallTimer
 from cluster.serving.runtime.job_entry import raise_if_job_ended
@@ -105,15 +112,13 @@ PROXY_ERROR_BODY = b"Internal Server Error"
 """Without `proxy_errors.py`, as under `serve run`, Serve's proxy reports a dead Ingress so."""
 MAX_LOST_REQUESTS = 60
 """The retries after that error or `too_slow`. Any other server may also answer with that body."""
-_CHANGED_MESSAGE = (
-    "the model's weights or the reward config changed during the call; retry the call"
-)
+UPLOAD_GRACE_S = 30.0
+"""Extra time for a body in the window, so that the default `http.body_timeout_s` ends it first."""
+LARGE_BODY_PAUSE_S = 2.5
+"""The least pause after a large body's second 429. The service reserves its room for 4 s."""
+CANCEL_TIMEOUT_S = 1.0
 _PLAIN_500_MESSAGE = (
     "it returned a plain 500, so its Ingress has died or it is not a reward service"
-)
-_GROUP_TOO_LARGE = (
-    "the group exceeds the limits of one HTTP request and was sent in parts, without its id; raise "
-    "the service's `http` limits, or use the Ray client. The service reports: "
 )
 
 
@@ -132,9 +137,10 @@ class OnlySinglesMerge(NotMergeable):
 class ScoreCall:
     """Tracks the HTTP requests, retries and results of one scoring call. Does no I/O.
 
-    The client loops: send `build_next_body()`, pass the outcome to `handle_response` or
-    `handle_failure`, and sleep for `pause_s`. When `build_next_body()` returns None,
-    `collect_results()` returns every result.
+    The client loops: wait until `check_window` returns 0, send `build_next_body()`, pass the
+    outcome to `handle_response` or `handle_failure`, and sleep for `pause_s`. It runs the same loop
+    concurrently for each result of `branch`. When `build_next_body()` has returned None in all of
+    them, `collect_results()` returns every result.
 
     Args:
         url: The service's address, for error messages.
@@ -146,6 +152,8 @@ class ScoreCall:
         clock: The source of `time.monotonic` values.
         on_outage: Gets the reason of each retry, except for backpressure. The call then logs none,
             and takes the address to be right.
+        window: The upload window of the client.
+        overlaps: Whether the client will call `branch`.
 
     Raises:
         InvalidInput: A transform is invalid.
@@ -153,7 +161,10 @@ class ScoreCall:
     """
 
     pause_s: float
+    _request: Request
     _n_lost: int
+    _was_rejected: bool
+    _has_branched: bool
     _polling: Polling
     _timer: StallTimer
     _resend_until: float | None
@@ -167,48 +178,108 @@ class ScoreCall:
         max_items: int | None = None,
         clock: Callable[[], float] = time.monotonic,
         on_outage: Callable[[str], None] | None = None,
+        window: UploadWindow | None = None,
+        overlaps: bool = False,
     ) -> None:
-        self._on_outage = on_outage
         parse_transforms(options.transforms or ())
-        self._service_transforms: list[Any] = []
-        self._url, self._clock = url, clock
+        self._on_outage = on_outage
+        self._url = url
+        self._clock = clock
+        self._window = window or UploadWindow()
+        self._overlaps = overlaps
         self._patience_s = retry_timeout_s
         self._retry_timeout_s = DEFAULT_TIMEOUT_S if retry_timeout_s is None else retry_timeout_s
         self._conversations = conversations
         self._options = options
-        items = serialize_items(self._conversations, options.fields)
-        self._results: dict[int, ScoreResult] = {
-            i: item for i, item in enumerate(items) if isinstance(item, RewardError)
-        }
-        self._invalid = set(self._results)
-        self._requests = RequestQueue(items, options.groups, max_items, options.sample_ids)
-        if options.calls and len(self._requests) > 1:
-            raise NotMergeable
-        self._finished: list[tuple[Request, dict[str, object]]] = []
-        self._rescore_until: float | None = None
         self._deadline = options.deadline
+        self._limit_s = self._retry_timeout_s if self._deadline is None else math.inf
+        items = serialize_items(self._conversations, options.fields)
+        self._state = CallState(items, options, max_items, self._limit_s, clock)
+        self._queue = self._state.queue
+        if options.calls and len(self._queue) > 1:
+            raise NotMergeable
+        self._pacing = Pacing(self._window, options.priority)
         self._unrouted_s = self._sent_at = self._silent_at = 0.0
-        self._popped: set[int] = set()
+        self._sent_tick = 0
         # A service from before 0.4.0 responds only when it has finished, so a request is cut short
         # once at most, and not if that could make it miss its deadline.
         left_s = DEFAULT_PATIENCE_S if self._deadline is None else self._deadline - clock()
         self._expects_poll = left_s > 10 * (MAX_CHECK_INTERVAL_S + POLL_GRACE_S)
         self._has_polled = False
         self._poll_grace_s = POLL_GRACE_S
+        self._take_next_request()
+
+    def check_window(self, wake: Callable[[], object]) -> float:
+        """Return 0 if the next body may be built, or else the seconds until the next check.
+
+        `wake` is called if the wait ends sooner. Pass the same one in all checks of a branch.
+
+        Raises:
+            NotReady: The uploads before this one have failed for all of its patience.
+        """
+        left_s = math.inf if self._deadline is None else self._deadline - self._clock()
+        if self.is_finished or self._polling.token or left_s <= 0:
+            return 0.0
+        pacing = self._pacing
+        if not pacing.has_entered:
+            n_bytes = self._queue.count_bytes(self._request)
+            pacing.enter(n_bytes, min(left_s, self._timer.left_s), self._needs_token, wake)
+        elif pacing.stage is Stage.REJECTED:
+            pacing.refresh()
+        elif pacing.stage is not Stage.OUTSIDE:
+            self._timer.update(Progress(max(self._window.moved_at, get_progress(self._url).at)))
+            failure = pacing.refresh()
+            if pacing.stage is Stage.WAITING and failure.at > self._clock() + self._timer.left_s:
+                raise self._give_up(failure.reason) from OutOfPatience()
+        return min(left_s, pacing.compute_wait_s()) if pacing.stage is Stage.WAITING else 0.0
+
+    def branch(self) -> ScoreCall | None:
+        """Return a copy that sends the next request, once the service has accepted this one."""
+        if self._has_branched or not (self._polling.token and self._window.uses_tokens):
+            return None
+        request = self._state.add_branch()
+        if not request:
+            return None
+        self._has_branched = True
+        other = copy.copy(self)
+        other._request = request
+        other._pacing = Pacing(self._window, self._options.priority)
+        other.reset_retries()
+        return other
+
+    def withdraw(self) -> bool:
+        """End this branch and leave its request to the others. Return False if there are none."""
+        if not self._state.remove_branch(self._request):
+            return False
+        self._request = []
         self.reset_retries()
+        return True
+
+    def abandon(self) -> None:
+        """Make all branches end without their results."""
+        self._state.is_abandoned = True
+
+    def close(self) -> list[dict[str, str]]:
+        """Leave the window. After `abandon`, return the headers of polls that cancel the call."""
+        self._pacing.leave()
+        tokens = self._state.pop_tokens() if self._state.is_abandoned else ()
+        return [JSON_HEADERS | make_cancel_headers(token) for token in tokens]
 
     def build_next_body(self) -> bytes | None:
         """Return the next request body, or None when every item has a result."""
         left_s = None if self._deadline is None else self._deadline - self._clock()
         # The service reports the expiry of a request that it has, with the finished results.
-        if left_s is not None and left_s <= (-GRACE_S if self._polling.token else 0):
+        is_late = left_s is not None and left_s <= (-GRACE_S if self._polling.token else 0)
+        while is_late and not self.is_finished:
             self._expire()
-        if not self._requests:
+        if self.is_finished:
             return None
         body = POLL_BODY
         if not self._polling.token:
-            options = self._options.select(self._requests.list_indices())
-            body = make_body(self._requests.build_items(), options, left_s)
+            options = self._options.select(list_indices(self._request))
+            body = make_body(self._queue.build_items(self._request), options, left_s)
+            self._pacing.start(self._polling.is_on, self._needs_token)
+            self._sent_tick = self._state.tick()
         self._sent_at = self._clock()
         self._silent_at = self._sent_at + self.timeout_s
         return body
@@ -216,23 +287,37 @@ class ScoreCall:
     def build_headers(self) -> dict[str, str]:
         """Return the headers for the body that `build_next_body` has returned."""
         phase = {identity.PHASE_HEADER: self._options.phase} if self._options.phase else {}
+        wait_s = TOKEN_WAIT_S if self._asks_for_token else self._timer.interval_s
         return {
             **JSON_HEADERS,
             **phase,
-            **self._polling.build_headers(self._timer.interval_s),
+            **self._polling.build_headers(wait_s),
             identity.ATTEMPT_HEADER: self._options.attempt or identity.find_attempt(),
-            identity.SAMPLE_ID_HEADER: str(self._requests.get_first_sample_id()),
+            identity.SAMPLE_ID_HEADER: str(self._queue.get_first_sample_id(self._request)),
         }
 
     @property
     def is_finished(self) -> bool:
-        """Whether no request is left to send."""
-        return not self._requests
+        """Whether this branch has no request left to send."""
+        return not self._request or self._state.is_abandoned
+
+    @property
+    def on_sent(self) -> Callable[[], None] | None:
+        """What to call once the body has been written, if the window needs to know."""
+        return self._pacing.note_sent if self._pacing.leaves_when_sent else None
+
+    @property
+    def _needs_token(self) -> bool:
+        return self._overlaps and self._state.can_branch
+
+    @property
+    def _asks_for_token(self) -> bool:
+        return self._pacing.asks_for_token and not self._polling.token
 
     @property
     def has_response(self) -> bool:
         """Whether a request has been answered since the last `pop_results`."""
-        return bool(self._finished)
+        return self._state.has_response
 
     @property
     def timeout_s(self) -> float:
@@ -245,8 +330,12 @@ class ScoreCall:
             seconds = DEFAULT_TIMEOUT_S
         if self._deadline is not None:
             seconds = self._deadline - self._clock() + GRACE_S
-        if self._polling.is_on and (self._has_polled or self._expects_poll):
+        is_paced = self._asks_for_token and self._pacing.stage is Stage.SENDING
+        has_polled = self._has_polled or (is_paced and self._window.has_seen_token)
+        if self._polling.is_on and (has_polled or self._expects_poll):
             grace_s = min(self._poll_grace_s, max(self._timer.left_s, POLL_GRACE_S))
+            if is_paced:
+                grace_s += UPLOAD_GRACE_S
             seconds = min(seconds, self._timer.interval_s + grace_s)
         return max(seconds, MIN_TIMEOUT_S)
 
@@ -260,7 +349,8 @@ class ScoreCall:
         """
         if self._clock() - self._sent_at < self._timer.interval_s + POLL_GRACE_S:
             self._poll_grace_s = POLL_GRACE_S
-        indices, body = self._requests.list_indices(), response.parse_json()
+        indices = list_indices(self._request)
+        body = response.parse_json()
         error = wire.get_error_record(body)
         if response.status in (401, 403):
             reason = error.get("message", "not authorized")
@@ -269,7 +359,7 @@ class ScoreCall:
             self._handle_progress(response.status, progress)
         if uses_groups(listed := body.get("transforms")):
             # Not parsed: the service has validated them, and a trainer may lack pydantic.
-            self._service_transforms = [SimpleNamespace(**step) for step in listed or ()]
+            self._state.service_transforms = [SimpleNamespace(**step) for step in listed or ()]
         if self._handle_polling(response.status, body, indices):
             return
         entries = body.get("results")
@@ -280,13 +370,15 @@ class ScoreCall:
             ]
         if len(results) != len(indices):
             self._handle_rejection(response, error)
-        elif self._resends_failed_items(results, body, response):
-            pass
-        elif not (any(map(_has_unknown_key, results)) and self._requests.drop_new_keys()):
-            self._store(dict(zip(indices, results, strict=True)))
-            self._finished.append((self._requests.pop(), list_versions(body, results)))
-            self.reset_retries()
-            self._rescore_outdated()
+            return
+        self._pacing.note_results()
+        if self._resends_failed_items(results, body, response):
+            return
+        if any(map(_has_unknown_key, results)) and self._queue.drop_new_keys():
+            return
+        self._store(dict(zip(indices, results, strict=True)))
+        self._state.finish(self._request, list_versions(body, results), self._sent_tick)
+        self._take_next_request()
 
     def handle_missing_route(self, response: HttpResponse, table: HttpResponse) -> None:
         """Retry after `response`, a 404 from Serve's proxy, whose route table is `table`.
@@ -322,15 +414,16 @@ class ScoreCall:
             if self._has_polled:  # Giving up on a busy service's responses would add to its load.
                 self._poll_grace_s = min(2 * self._poll_grace_s, MAX_POLL_GRACE_S)
             self._timer.extend(overdue_s)  # An async client's event loop may have been blocked.
+        request = self._request
         self._schedule_retry(str(error) or type(error).__name__)
-        if self._polling.token:
+        if self._polling.token or self._request is not request:
             return
-        if (n_bytes := self._requests.count_bytes()) > SMALL_BODY_BYTES:
+        if (n_bytes := self._queue.count_bytes(request)) > SMALL_BODY_BYTES:
             self._split(divide_group=n_bytes > MAX_BODY_BYTES)
 
     def collect_results(self) -> list[ScoreResult]:
         """Return all results in order, after any requested post-processing, such as clipping."""
-        results = [self._results[i] for i in range(len(self._conversations))]
+        results = [self._state.results[i] for i in range(len(self._conversations))]
         return self.transform(self._conversations, results, self._options)
 
     def transform(
@@ -342,7 +435,7 @@ class ScoreCall:
         service may have seen only part of the call, or other calls with it.
         """
         own = parse_transforms(options.transforms or ())
-        steps = own or self._service_transforms
+        steps = own or self._state.service_transforms
         # Never an error, because a caller that requested no transforms may only want raw rewards.
         if steps and not own:
             warning = check_grouping(conversations, options.groups, strict=False)
@@ -352,9 +445,8 @@ class ScoreCall:
 
     def pop_results(self) -> list[tuple[int, ScoreResult]]:
         """Remove and return the `(index, result)` pairs that have arrived so far, for a stream."""
-        results, self._results, self._finished = self._results, {}, []
-        self._popped.update(results)
-        if self._service_transforms:  # they compared only the rewards of one request
+        results = self._state.pop_results()
+        if self._state.service_transforms:  # they compared only the rewards of one request
             return [
                 (i, replace(one, transformed_reward=None) if isinstance(one, Score) else one)
                 for i, one in results.items()
@@ -364,7 +456,15 @@ class ScoreCall:
     def _split(self, divide_group: bool) -> bool:
         if self._options.calls:
             raise NotMergeable
-        return self._requests.split(divide_group)
+        half = self._state.split(self._request, divide_group)
+        self._request = half or self._request
+        return bool(half)
+
+    def _fit_to_link(self, min_bytes: int) -> None:
+        """Halve this request and the later ones of its size, unless it is small."""
+        n_bytes = self._queue.count_bytes(self._request)
+        if n_bytes > min_bytes and self._split(divide_group=n_bytes > MAX_BODY_BYTES):
+            self._queue.max_bytes = min(self._queue.max_bytes, n_bytes * 3 / 4)
 
     def _handle_progress(self, status: int, progress: Progress) -> None:
         if not self._polling.token:  # A request that is sent again may reach another release.
@@ -381,13 +481,19 @@ class ScoreCall:
         polling, self.pause_s = self._polling, 0.0
         if status == 202 and isinstance(body.get("poll"), str):
             entries, self._has_polled = body.get("finished", []), True
+            is_new = not polling.token
             polling.accept(body["poll"], len(entries))
+            if is_new:
+                self._pacing.note_token()
+                self._state.note_accepted(polling)
             self._n_lost = 0
             self._store({indices[e["item"]]: wire.result_from_record(e) for e in entries})
             if self._deadline is None and self._timer.left_s <= 0:  # The service is of 0.4.0.
                 self._expire(self._timer.make_error())
         elif polling.token and body.get("results") == []:
             polling.lose()
+            if not self._state.is_abandoned:
+                self._pacing.note_lost_token()
         else:
             # After a gateway's own error, the service may still have the request.
             if status not in GATEWAY_STATUSES or "results" in body:
@@ -409,13 +515,14 @@ class ScoreCall:
         is_ingress_dead = error is None and response.status == 500 and is_from_proxy
         if (is_ingress_dead or isinstance(error, TooSlow)) and self._n_lost < MAX_LOST_REQUESTS:
             self._n_lost += 1
-            self._schedule_retry(str(error or _PLAIN_500_MESSAGE), response)
+            self._schedule_retry(str(error or _PLAIN_500_MESSAGE), response, error is not None)
             return
         if error is None or type(error) is RewardError:  # No error of the service has this code.
             if response.status in GATEWAY_STATUSES:
+                request = self._request
                 self._schedule_retry(f"a gateway returned {response.status}", response)
                 # A smaller request may finish within the gateway's timeout.
-                if response.status == 504 and not self._polling.token:
+                if response.status == 504 and not self._polling.token and self._request is request:
                     self._split(divide_group=False)
                 return
             if response.status == 413:
@@ -428,10 +535,11 @@ class ScoreCall:
                 "unexpected body; check the URL and any proxy"
             )
         if isinstance(error, TooLong):
-            if not self._split(divide_group=True):
-                self._fail(self._requests.pop(), error)
-            self.reset_retries()
-            self._rescore_outdated()
+            if self._split(divide_group=True):
+                self.reset_retries()
+            else:
+                self._state.fail(self._request, error)
+                self._take_next_request()
         elif error.retryable:
             self._schedule_retry(str(error), response)
         elif not isinstance(error, DeadlineExceeded) or self._deadline is None:
@@ -453,41 +561,42 @@ class ScoreCall:
     def _store(self, results: Mapping[int, ScoreResult]) -> None:
         if any(isinstance(result, Score) for result in results.values()):
             note_progress(self._url, Progress(self._clock()))
-        for i, result in results.items():
-            if isinstance(result, IncompleteInput) and i in self._requests.ungrouped:
-                result = IncompleteInput(_GROUP_TOO_LARGE + result.message).made_of(
-                    result.components
-                )
-            if i not in self._invalid and i not in self._popped:
-                self._results[i] = result if isinstance(result, Score) else result.at(i)
+        self._state.store(results)
 
-    def _fail(self, request: Request, error: RewardError) -> None:
-        self._store({i: error for group in request for i in group})
+    def _take_next_request(self) -> None:
+        self.reset_retries()
+        self._request, self.pause_s = self._state.take_next()
 
-    def _rescore_outdated(self, may_retry: bool = True) -> None:
-        """After the last request, repeat those whose weights or reward plan are not the latest."""
-        if self._requests:
-            return
-        latest = {key: value for _, versions in self._finished for key, value in versions.items()}
-        outdated = [r for r, versions in self._finished if not versions.items() <= latest.items()]
-        if not outdated:
-            return
-        self._finished = [each for each in self._finished if each[1].items() <= latest.items()]
-        if self._rescore_until is not None:  # A rolling update is still under way.
-            self.pause_s = DEFAULT_RETRY_AFTER_S
-        self._rescore_until = self._rescore_until or self._clock() + self._retry_timeout_s
-        has_time = self._deadline is not None or self._clock() < self._rescore_until
-        for request in reversed(outdated):
-            if may_retry and has_time:
-                self._requests.push(request)
-            else:
-                self._fail(request, RevisionChanged(_CHANGED_MESSAGE))
-
-    def _schedule_retry(self, reason: str, response: HttpResponse | None = None) -> None:
-        """Set `pause_s`, or raise NotReady if the retry timeout would expire during the pause."""
-        if self._on_outage and (response is None or response.status != 429):
+    def _schedule_retry(
+        self, reason: str, response: HttpResponse | None = None, is_too_slow: bool = False
+    ) -> None:
+        """Prepare the next attempt after a failed one, and halve a body that took too long."""
+        is_full = response is not None and response.status == 429
+        if self._on_outage and not is_full:
             self._on_outage(reason)
         pause_s = DEFAULT_RETRY_AFTER_S if response is None else response.parse_retry_after()
+        if self._polling.token:
+            self._set_pause(pause_s, reason)
+        elif is_full:
+            self._wait_for_room(pause_s, reason)
+        else:
+            was_slow = is_too_slow or self._pacing.is_slow
+            self._pacing.note_failure(reason, was_slow)
+            self._set_pause(pause_s, reason)
+            if was_slow:
+                self._fit_to_link(MIN_BODY_BYTES if is_too_slow else SMALL_BODY_BYTES)
+
+    def _wait_for_room(self, pause_s: float, reason: str) -> None:
+        self._pacing.note_rejection(reason)
+        if self.withdraw():
+            return
+        if self._was_rejected and self._queue.count_bytes(self._request) > SMALL_BODY_BYTES:
+            pause_s = max(pause_s, min(LARGE_BODY_PAUSE_S, self._timer.left_s / 2))
+        self._was_rejected = True
+        self._set_pause(pause_s, reason)
+
+    def _set_pause(self, pause_s: float, reason: str) -> None:
+        """Set `pause_s`, or raise NotReady if the retry timeout would expire during the pause."""
         if self._deadline is not None:
             pause_s = min(pause_s, max(0.0, self._deadline - self._clock()))
             if not pause_s:
@@ -505,18 +614,21 @@ class ScoreCall:
 
     def reset_retries(self) -> None:
         """Begin the retries and the patience of the next request."""
+        self._pacing.leave()
         self._n_lost = 0
+        self._was_rejected = False
+        self._has_branched = False
         self.pause_s = 0.0
         self._resend_until = None
         patience_s = self._patience_s if self._deadline is None else None
         self._polling = Polling(patience_s, self._options.is_merged)
-        seconds = self._retry_timeout_s if self._deadline is None else math.inf
-        self._timer = StallTimer(seconds, self._clock)
+        self._timer = StallTimer(self._limit_s, self._clock)
 
     def _expire(self, error: DeadlineExceeded | None = None) -> None:
-        while self._requests:
-            self._fail(self._requests.pop(), error or make_deadline_error(0))
-        self._rescore_outdated(may_retry=False)
+        error = error or make_deadline_error(0)
+        self._state.fail(self._request, error)
+        self._state.expire(error)
+        self._take_next_request()
 
 
 def _has_unknown_key(result: ScoreResult) -> bool:

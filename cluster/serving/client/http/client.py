@@ -5,8 +5,13 @@ results = HttpClient("http://host:8000", key).score([(prompt, response)])
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
@@ -14,6 +19,7 @@ from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.client.address import Address, DefaultUrl, httpx
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, Client
 from cluster.serving.client.http.call import (
+    CANCEL_TIMEOUT_S,
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
     DEFAULT_URL,
@@ -33,6 +39,7 @@ from cluster.serving.client.http.call import (
     to_request_timeout,
 )
 from cluster.serving.client.http.connections import Connections
+from cluster.serving.client.http.polling import POLL_BODY
 from cluster.serving.client.http.response import HttpResponse, parse_control_response, parse_model
 from cluster.serving.client.http.route_table import find_route_table_url, make_unrouted_error
 from cluster.serving.client.http.seen_progress import get_progress
@@ -145,22 +152,83 @@ class HttpClient(Client):
         self._connections.close()
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        call = ScoreCall(self.url, items, options, self._patience_s)
-        while (body := call.build_next_body()) is not None:
-            self._send_score_request(call, body)
+        window = self._connections.window
+        call = ScoreCall(self.url, items, options, self._patience_s, window=window, overlaps=True)
+        self._send_all(call)
         return call.collect_results()
 
     def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> Generator[tuple[int, ScoreResult], None, None]:
-        call = ScoreCall(self.url, items, options, self._patience_s, STREAM_REQUEST_ITEMS)
-        while (body := call.build_next_body()) is not None:
-            self._send_score_request(call, body)
+        window = self._connections.window
+        call = ScoreCall(
+            self.url, items, options, self._patience_s, STREAM_REQUEST_ITEMS, window=window
+        )
+        admitted = threading.Event()
+        while not call.is_finished:
+            with self._closing(call):  # A paused reader must not hold the window.
+                call.reset_retries()
+                while not (call.is_finished or call.has_response):
+                    self._send_next(call, admitted)
             yield from call.pop_results()
         yield from call.pop_results()
 
-    def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
+    def _send_all(self, call: ScoreCall) -> None:
+        """Run one branch of a call, and those that it starts."""
+        admitted = threading.Event()
+        branches: list[Future[None]] = []
+        with self._closing(call):
+            while not call.is_finished:
+                self._send_next(call, admitted)
+                if branch := call.branch():
+                    branches.append(self._start_branch(branch))
+            for each in branches:
+                each.result()
+
+    def _start_branch(self, branch: ScoreCall) -> Future[None]:
+        future: Future[None] = Future()
+
+        def run() -> None:
+            try:
+                self._send_all(branch)
+            except BaseException as error:
+                future.set_exception(error)
+            else:
+                future.set_result(None)
+
+        context = copy_context()
+        try:
+            threading.Thread(target=context.run, args=[run], name="reward", daemon=True).start()
+        except RuntimeError:  # The process is at its limit of threads, or is exiting.
+            branch.withdraw()
+            future.set_result(None)
+        return future
+
+    @contextmanager
+    def _closing(self, call: ScoreCall) -> Iterator[None]:
+        """Close a branch after the block. An exception cancels the requests of all branches."""
+        try:
+            yield
+        except BaseException:
+            call.abandon()
+            raise
+        finally:
+            with suppress(Exception):  # The service also drops a request that nobody polls.
+                for headers in call.close():
+                    self._client.post(
+                        SCORE_PATH, content=POLL_BODY, headers=headers, timeout=CANCEL_TIMEOUT_S
+                    )
+
+    def _send_next(self, call: ScoreCall, admitted: threading.Event) -> None:
+        while wait_s := call.check_window(admitted.set):
+            admitted.wait(wait_s)
+            admitted.clear()
+        body = call.build_next_body()
+        if body is None:
+            return
         options: dict[str, Any] = {"headers": call.build_headers()}
+        if call.on_sent:
+            options["extensions"] = {"trace": partial(_trace_body, call.on_sent)}
         if self._given_client is None:
             options["timeout"] = _make_timeout(call.timeout_s)
         try:
@@ -211,6 +279,11 @@ class HttpClient(Client):
             self.close()
         except Exception:  # the interpreter may be shutting down
             return
+
+
+def _trace_body(on_sent: Callable[[], None], event: str, _: object) -> None:
+    if event.endswith("send_request_body.complete"):
+        on_sent()
 
 
 def _make_timeout(seconds: float) -> httpx.Timeout:

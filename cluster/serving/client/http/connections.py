@@ -1,15 +1,17 @@
-"""The connections of a blocking HTTP client. Each process has its own."""
+"""The connections and the upload window of a blocking HTTP client. Each process has its own."""
 
 from __future__ import annotations
 
 from cluster.forks import ForkSafeLock, keep_forever, watch_forks
 from cluster.serving.client.address import Address, httpx
+from cluster.serving.client.http.upload_window import UploadWindow
 
 
 class Connections:
     """Holds an httpx client for an address, or the user's own, which is never replaced."""
 
     def __init__(self, target: Address | httpx.Client) -> None:
+        self.window = UploadWindow()
         self._target = target
         self._lock = ForkSafeLock()
         self._client: httpx.Client | None = None
@@ -29,6 +31,7 @@ class Connections:
         self.get_client().close()
 
     def _reset_after_fork(self) -> None:
+        self.window = UploadWindow()
         if self._client is not None and not self._client.is_closed:
             keep_forever(self._client)
             self._client = None

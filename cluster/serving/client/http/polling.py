@@ -74,6 +74,11 @@ class Polling:
         self.token, self._n_losses = "", self._n_losses + 1
 
 
+def make_cancel_headers(token: str) -> dict[str, str]:
+    """Return the headers of a poll that cancels its request."""
+    return {WAIT_HEADER: "0", POLL_HEADER: token}
+
+
 def parse_progress(body: Mapping[str, Any], now: float) -> Progress | None:
     """Return the progress that a 202 or 429 response reports, if any."""
     cause, idle_s = body.get("cause"), body.get("idle_s")

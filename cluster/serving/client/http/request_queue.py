@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Hashable, Mapping, Sequence
 
 from cluster.data.group_ids import GroupId
@@ -32,6 +33,7 @@ class RequestQueue:
     Attributes:
         ungrouped: The members of groups that were too large for a request. They are sent without
             their ids, so that a part is never taken for the whole.
+        max_bytes: A larger request is halved before it is sent, because the link is too slow.
     """
 
     def __init__(
@@ -53,21 +55,18 @@ class RequestQueue:
         first_id = min(sample_ids) if is_range else make_first_sample_id()
         self._sample_ids = {i: id_ for id_, i in enumerate(order, first_id)}
         self.ungrouped: set[int] = set()
+        self.max_bytes = math.inf
 
     def __len__(self) -> int:
         return len(self._stack)
 
-    def list_indices(self) -> list[int]:
-        """Return the indices of the next request's conversations."""
-        return [i for group in self._stack[-1] for i in group]
+    def get_first_sample_id(self, request: Request) -> int:
+        """Return the id of a request's first sample. Splits keep the ids consecutive."""
+        return self._sample_ids[request[0][0]]
 
-    def get_first_sample_id(self) -> int:
-        """Return the id of the next request's first sample. Splits keep the ids consecutive."""
-        return self._sample_ids[self._stack[-1][0][0]]
-
-    def build_items(self) -> list[bytes]:
-        """Return the next request's conversations as JSON, with their group ids."""
-        indices = self.list_indices()
+    def build_items(self, request: Request) -> list[bytes]:
+        """Return a request's conversations as JSON, with their group ids."""
+        indices = list_indices(request)
         items = zip(indices, add_images(self._items[i] for i in indices), strict=True)
         return [
             b'{"group":%b,%b' % (json.dumps(self._ids[i]).encode(), item[1:])
@@ -76,29 +75,31 @@ class RequestQueue:
             for i, item in items
         ]
 
-    def count_bytes(self) -> int:
-        """Return the size of the next request's conversations."""
-        return sum(map(len, add_images(self._items[i] for i in self.list_indices())))
+    def count_bytes(self, request: Request) -> int:
+        """Return the size of a request's conversations."""
+        return sum(map(len, add_images(self._items[i] for i in list_indices(request))))
 
     def pop(self) -> Request:
         """Remove and return the next request."""
-        return self._stack.pop()
+        request = self._stack.pop()
+        while len(request) > 1 and self.count_bytes(request) > self.max_bytes:
+            request = self.split(request, divide_group=False)
+        return request
 
     def push(self, request: Request) -> None:
         """Make `request` the next one."""
         self._stack.append(request)
 
-    def split(self, divide_group: bool) -> bool:
-        """Halve the next request, and return whether that was possible."""
-        request = self._stack[-1]
+    def split(self, request: Request, divide_group: bool) -> Request:
+        """Queue the second half of `request` and return the first, or [] if it has no halves."""
         if divide_group and len(request) == 1 and len(request[0]) > 1:
             self.ungrouped.update(request[0])
             for i in request[0]:
                 self._ids.pop(i, None)
             request = [[i] for i in request[0]]
         if half := len(request) // 2:
-            self._stack[-1:] = request[half:], request[:half]
-        return bool(half)
+            self.push(request[half:])
+        return request[:half]
 
     def drop_new_keys(self) -> bool:
         """Omit the keys that a service before 0.3.0 rejects, and return whether any was used."""
@@ -106,6 +107,11 @@ class RequestQueue:
         was_used = bool(self._ids) or items != self._items
         self._items, self._ids = items, {}
         return was_used
+
+
+def list_indices(request: Request) -> list[int]:
+    """Return the indices of a request's conversations."""
+    return [i for group in request for i in group]
 
 
 def _get_placeholder(error: RewardError) -> bytes:

@@ -50,6 +50,10 @@ class RequestSlots:
         """Record that the service has made progress."""
         self._scored_at = time.monotonic()
 
+    def has_free(self, priority: int) -> bool:
+        """Return whether `take` would not wait now."""
+        return self._has_room(priority, is_overdue=False)
+
     @asynccontextmanager
     async def take(self, options: CallOptions, patience_s: float) -> AsyncIterator[None]:
         """Hold a slot during the block. At the call's deadline, the block runs without one.

@@ -23,6 +23,9 @@ except ModuleNotFoundError:
         name="aiohttp",
     ) from None
 
+import time
+from collections.abc import AsyncIterator
+
 from cluster.errors import ConfigError, DeadlineExceeded, NotReady
 from cluster.forks import keep_forever, watch_forks
 from cluster.serving.call_merger import MergedCalls
@@ -30,6 +33,7 @@ from cluster.serving.calls import CallOptions, EmitPart, ScoreResult
 from cluster.serving.client.address import Address
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
 from cluster.serving.client.http.call import (
+    CANCEL_TIMEOUT_S,
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
     IS_SLEEPING_ROUTE,
@@ -45,9 +49,11 @@ from cluster.serving.client.http.call import (
     ScoreCall,
     to_request_timeout,
 )
+from cluster.serving.client.http.polling import POLL_BODY
 from cluster.serving.client.http.request_slots import RequestSlots, count_allowed_connections
 from cluster.serving.client.http.response import HttpResponse, parse_control_response, parse_model
 from cluster.serving.client.http.route_table import find_route_table_url, make_unrouted_error
+from cluster.serving.client.http.upload_window import UploadWindow
 from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, ModelInfo, Score
 
@@ -58,6 +64,7 @@ CLOSE_TIMEOUT_S = 1.0
 """Seconds to wait for connections to close gracefully."""
 STREAMED_BODY_BYTES = 2**20
 """Request bodies above this size are streamed, as aiohttp warns if they are written at once."""
+CHUNK_BYTES = 2**17
 MAX_HOLD_S = 4.0
 """The longest that a call waits for others. Eight workers whose calls trickle in during a cold
 start then stay below `http.max_requests`."""
@@ -87,6 +94,7 @@ class HttpTransport:
         self._closed = False
         self._on_outage = on_outage
         self._slots = RequestSlots()
+        self._window = UploadWindow()
         self._merges_only_singles = False
         watch_forks(self)
 
@@ -134,10 +142,7 @@ class HttpTransport:
     async def score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
         """Score one call."""
         call = self._create_call(items, options)
-        async with self._take_slot(options):
-            call.reset_retries()
-            while (body := call.build_next_body()) is not None:
-                await self._send_score_request(call, body)
+        await self._send_all(call, options, lambda: None)
         results = call.collect_results()
         self._note_progress(results)
         return results
@@ -172,12 +177,48 @@ class HttpTransport:
 
         if not options.groups:  # The service counts a group's invalid members, so they wait.
             emit_new()
-        async with self._take_slot(options):
-            call.reset_retries()
-            while (body := call.build_next_body()) is not None:
-                await self._send_score_request(call, body)
-                emit_new()
+        await self._send_all(call, options, emit_new)
         emit_new()
+
+    async def _send_all(
+        self, call: ScoreCall, options: CallOptions, after_response: Callable[[], None]
+    ) -> None:
+        """Run one branch of a call, and those that it starts."""
+        admitted = asyncio.Event()
+        branches: list[asyncio.Task[None]] = []
+        try:
+            async with self._closing(call):
+                async with self._take_slot(options):
+                    call.reset_retries()
+                    while not call.is_finished:
+                        await self._send_next(call, admitted)
+                        after_response()
+                        if self._slots.has_free(options.priority) and (branch := call.branch()):
+                            sending = self._send_all(branch, options, after_response)
+                            branches.append(asyncio.create_task(sending))
+                await asyncio.gather(*branches)
+        finally:
+            for each in branches:
+                each.cancel()
+            if branches:
+                await asyncio.gather(*branches, return_exceptions=True)
+
+    @contextlib.asynccontextmanager
+    async def _closing(self, call: ScoreCall) -> AsyncIterator[None]:
+        """Close a branch after the block. An exception cancels the requests of all branches."""
+        try:
+            yield
+        except (Exception, asyncio.CancelledError):
+            call.abandon()
+            await self._send_cancellations(call.close())
+            raise
+        await self._send_cancellations(call.close())
+
+    async def _send_cancellations(self, polls: Iterable[Mapping[str, str]]) -> None:
+        route = "POST", SCORE_PATH
+        with contextlib.suppress(Exception):  # The service also drops a request that nobody polls.
+            for headers in polls:
+                await self._fetch(route, CANCEL_TIMEOUT_S, data=POLL_BODY, headers=headers)
 
     def _take_slot(self, options: CallOptions) -> contextlib.AbstractAsyncContextManager[None]:
         self._get_session()  # The slots belong to its event loop.
@@ -193,13 +234,12 @@ class HttpTransport:
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
         """Send requests as the results are read. A paused reader must not hold a slot."""
         call = self._create_call(items, options, STREAM_REQUEST_ITEMS)
+        admitted = asyncio.Event()
         while not call.is_finished:
-            async with self._take_slot(options):
+            async with self._closing(call), self._take_slot(options):
                 call.reset_retries()
-                while (body := call.build_next_body()) is not None:
-                    await self._send_score_request(call, body)
-                    if call.has_response:
-                        break
+                while not (call.is_finished or call.has_response):
+                    await self._send_next(call, admitted)
             for i, result in call.pop_results():
                 self._note_progress([result])
                 yield i, result
@@ -210,13 +250,36 @@ class HttpTransport:
         self, items: list[Conversation], options: CallOptions, max_items: int | None = None
     ) -> ScoreCall:
         patience_s = options.patience.seconds or self._retry_timeout_s
-        return ScoreCall(self.url, items, options, patience_s, max_items, on_outage=self._on_outage)
+        self._get_session()  # The window belongs to its event loop.
+        return ScoreCall(
+            self.url,
+            items,
+            options,
+            patience_s,
+            max_items,
+            time.monotonic,
+            on_outage=self._on_outage,
+            window=self._window,
+            overlaps=max_items is None,
+        )
 
-    async def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
-        data = body if len(body) < STREAMED_BODY_BYTES else io.BytesIO(body)
+    async def _send_next(self, call: ScoreCall, admitted: asyncio.Event) -> None:
+        while wait_s := call.check_window(admitted.set):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await admitted.wait()
+            admitted.clear()
+        body = call.build_next_body()
+        if body is None:
+            return
+        headers = call.build_headers()
+        data: Any = body if len(body) < STREAMED_BODY_BYTES else io.BytesIO(body)
+        if call.on_sent:
+            data = _stream_body(body, call.on_sent)
+            headers["Content-Length"] = str(len(body))
         try:
             response = await self._fetch(
-                ("POST", SCORE_PATH), call.timeout_s, data=data, headers=call.build_headers()
+                ("POST", SCORE_PATH), call.timeout_s, data=data, headers=headers
             )
             table = await self._fetch_route_table(SCORE_PATH, response)
         except aiohttp.InvalidURL as error:
@@ -292,6 +355,7 @@ class HttpTransport:
             ssl_context = self._address.make_ssl_context() or True
             self._loop = loop
             self._slots = RequestSlots()
+            self._window = UploadWindow()
             self._session = aiohttp.ClientSession(
                 timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
                 response_class=_make_response_class(self._in_flight),
@@ -318,6 +382,12 @@ class HttpTransport:
         with contextlib.suppress(StopIteration):
             closing.send(None)
         closing.close()
+
+
+async def _stream_body(body: bytes, on_sent: Callable[[], None]) -> AsyncIterator[bytes]:
+    for start in range(0, len(body), CHUNK_BYTES):
+        yield body[start : start + CHUNK_BYTES]
+    on_sent()
 
 
 def _make_response_class(in_flight: set[asyncio.Transport]) -> type[aiohttp.ClientResponse]:

@@ -1,0 +1,195 @@
+"""What the overlapping requests of one HTTP call share: its queue, results and versions.
+
+A *branch* sends one request at a time, and then takes the next from the queue. Invariant: the last
+branch ends only when all scores have one revision of each model and one reward plan.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from cluster.errors import IncompleteInput, RevisionChanged, RewardError
+from cluster.serving.calls import CallOptions, ScoreResult
+from cluster.serving.client.http.polling import Polling
+from cluster.serving.client.http.request_queue import Request, RequestQueue, list_indices
+from cluster.serving.client.http.response import DEFAULT_RETRY_AFTER_S
+from cluster.types import Score
+
+MAX_BRANCHES = 8
+"""This many full requests of text leave other callers some of `http.max_tokens_per_request`."""
+_CHANGED_MESSAGE = (
+    "the model's weights or the reward config changed during the call; retry the call"
+)
+_GROUP_TOO_LARGE = (
+    "the group exceeds the limits of one HTTP request and was sent in parts, without its id; raise "
+    "the service's `http` limits, or use the Ray client. The service reports: "
+)
+
+
+class _Finished(NamedTuple):
+    request: Request
+    versions: Mapping[str, object]
+    sent_tick: int
+    finished_tick: int
+
+
+class CallState:
+    """The shared state of a `ScoreCall` and its branches. Its methods are thread-safe.
+
+    Attributes:
+        results: By index, those that have not been popped.
+        service_transforms: The service's default transforms, if they compare rewards.
+        is_abandoned: Whether a branch has failed or was cancelled, so that all stop.
+    """
+
+    def __init__(
+        self,
+        items: Sequence[bytes | RewardError],
+        options: CallOptions,
+        max_items: int | None,
+        rescore_timeout_s: float,
+        clock: Callable[[], float],
+    ) -> None:
+        self.queue = RequestQueue(items, options.groups, max_items, options.sample_ids)
+        self.results: dict[int, ScoreResult] = {
+            i: item for i, item in enumerate(items) if isinstance(item, RewardError)
+        }
+        self.service_transforms: list[Any] = []
+        self.is_abandoned = False
+        self._final = set(self.results)
+        self._lock = threading.RLock()
+        self._clock = clock
+        self._ticks = itertools.count()
+        self._finished: list[_Finished] = []
+        self._accepted: list[Polling] = []
+        self._n_branches = 1
+        self._max_branches = MAX_BRANCHES
+        self._has_expired = False
+        self._rescore_timeout_s = rescore_timeout_s
+        self._rescore_until: float | None = None
+
+    @property
+    def has_response(self) -> bool:
+        return bool(self._finished)
+
+    @property
+    def can_branch(self) -> bool:
+        return bool(self.queue) and self._n_branches < self._max_branches
+
+    def tick(self) -> int:
+        """Return a number that orders the starts and ends of requests."""
+        return next(self._ticks)
+
+    def take_next(self) -> tuple[Request, float]:
+        """Return a branch's next request and the pause before it. An empty one ends the branch."""
+        with self._lock:
+            pause_s = 0.0
+            if not self.queue and self._n_branches == 1:
+                pause_s = self._requeue_outdated()
+            if self.queue:
+                return self.queue.pop(), pause_s
+            self._n_branches -= 1
+            return [], 0.0
+
+    def add_branch(self) -> Request:
+        """Return the first request of a new branch, or an empty one if there is to be none."""
+        with self._lock:
+            if not self.can_branch:
+                return []
+            self._n_branches += 1
+            return self.queue.pop()
+
+    def remove_branch(self, request: Request) -> bool:
+        """Leave a branch's request to the others, and return whether there are any."""
+        with self._lock:
+            if self._n_branches == 1:
+                return False
+            self.queue.push(request)
+            self._n_branches -= 1
+            self._max_branches = self._n_branches
+            return True
+
+    def split(self, request: Request, divide_group: bool) -> Request:
+        with self._lock:
+            return self.queue.split(request, divide_group)
+
+    def store(self, results: Mapping[int, ScoreResult]) -> None:
+        with self._lock:
+            for i, result in results.items():
+                if isinstance(result, IncompleteInput) and i in self.queue.ungrouped:
+                    explained = IncompleteInput(_GROUP_TOO_LARGE + result.message)
+                    result = explained.made_of(result.components)
+                if i not in self._final:
+                    self.results[i] = result if isinstance(result, Score) else result.at(i)
+
+    def finish(self, request: Request, versions: Mapping[str, object], sent_tick: int) -> None:
+        with self._lock:
+            self._finished.append(_Finished(request, versions, sent_tick, self.tick()))
+
+    def fail(self, request: Request, error: RewardError) -> None:
+        self.store(dict.fromkeys(list_indices(request), error))
+
+    def expire(self, error: RewardError) -> None:
+        """Fail the queued requests, and repeat no finished one."""
+        with self._lock:
+            self._has_expired = True
+            while self.queue:
+                self.fail(self.queue.pop(), error)
+
+    def pop_results(self) -> dict[int, ScoreResult]:
+        """Remove the results so far. Later ones are not compared with their versions."""
+        with self._lock:
+            results = self.results
+            self.results = {}
+            self._finished = []
+            self._final.update(results)
+            return results
+
+    def note_accepted(self, polling: Polling) -> None:
+        with self._lock:
+            self._accepted.append(polling)
+
+    def pop_tokens(self) -> set[str]:
+        """Return the tokens of the requests that the service is working on, each only once."""
+        with self._lock:
+            tokens = {polling.token for polling in self._accepted}
+            self._accepted.clear()
+            return tokens - {""}
+
+    def _requeue_outdated(self) -> float:
+        """Repeat the requests whose versions are not the latest, and return the pause before."""
+        latest = _find_latest(self._finished).items()
+        outdated = [each.request for each in self._finished if not each.versions.items() <= latest]
+        if not outdated:
+            return 0.0
+        self._finished = [each for each in self._finished if each.versions.items() <= latest]
+        pause_s = DEFAULT_RETRY_AFTER_S  # A rolling update is still under way.
+        if self._rescore_until is None:
+            pause_s = 0.0
+            self._rescore_until = self._clock() + self._rescore_timeout_s
+        has_time = not self._has_expired and self._clock() < self._rescore_until
+        for request in reversed(outdated):
+            if has_time:
+                self.queue.push(request)
+            else:
+                self.fail(request, RevisionChanged(_CHANGED_MESSAGE))
+        return pause_s
+
+
+def _find_latest(finished: Sequence[_Finished]) -> dict[str, object]:
+    """Return the latest value of each kind of version. A wrong guess costs one more round.
+
+    A request with an earlier version can finish last, as when it waits for a judge. Among the
+    requests that overlapped the last one, the version that appeared last is therefore chosen.
+    """
+    in_order = sorted(finished, key=lambda each: each.sent_tick)
+    latest = {}
+    for key in {key for each in finished for key in each.versions}:
+        having = [each for each in in_order if key in each.versions]
+        values = [each.versions[key] for each in having]
+        recent = [each for each in having if each.finished_tick > having[-1].sent_tick]
+        latest[key] = max((each.versions[key] for each in recent), key=values.index)
+    return latest

@@ -1,0 +1,115 @@
+"""Takes one request through its client's upload window. Does no I/O."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+from cluster.serving.client.http.upload_window import Failure, Rank, Stage, Upload, UploadWindow
+
+TOKEN_WAIT_S = 0.001
+"""The wait with which a request asks for its token at once. A wait of 0 means a cancellation."""
+PROMPT_S = 2.0
+"""A token is useless if results come after this time without it, or if it is lost sooner."""
+SLOW_UPLOAD_S = 20.0
+"""If an upload fails after this time, the link may be the cause."""
+CHECK_INTERVAL_S = 1.0
+
+
+class Pacing:
+    """The place of a request in the window, through all its attempts.
+
+    Attributes:
+        asks_for_token: Whether the current attempt asks for its token at once.
+    """
+
+    def __init__(self, window: UploadWindow, priority: int) -> None:
+        self.asks_for_token = False
+        self._window = window
+        self._rank = Rank(priority)
+        self._upload: Upload | None = None
+        self._overdue_at = math.inf
+        self._polls = False
+        self._started_at = math.inf
+        self._token_at = -math.inf
+
+    @property
+    def has_entered(self) -> bool:
+        return self._upload is not None
+
+    @property
+    def stage(self) -> Stage:
+        return self._upload.stage if self._upload else Stage.OUTSIDE
+
+    @property
+    def leaves_when_sent(self) -> bool:
+        return self.stage is Stage.SENDING and not self.asks_for_token
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the current attempt should long have had a response, if its body had arrived."""
+        is_unanswered = self._polls and self.stage in (Stage.UNPACED, Stage.SENDING)
+        return is_unanswered and time.monotonic() - self._started_at >= SLOW_UPLOAD_S
+
+    def enter(
+        self, n_bytes: int, left_s: float, needs_token: bool, wake: Callable[[], object]
+    ) -> None:
+        self._upload = Upload(n_bytes, self._rank, wake)
+        self._overdue_at = time.monotonic() + left_s / 2
+        self._window.enter(self._upload, needs_token)
+
+    def refresh(self) -> Failure:
+        """Check again for room, and return the window's latest failure."""
+        if self._upload:
+            self._window.refresh(self._upload, time.monotonic() >= self._overdue_at)
+        return self._window.failure
+
+    def compute_wait_s(self) -> float:
+        until_overdue_s = self._overdue_at - time.monotonic()
+        return until_overdue_s if 0 < until_overdue_s < CHECK_INTERVAL_S else CHECK_INTERVAL_S
+
+    def start(self, polls: bool, needs_token: bool) -> None:
+        """Begin an attempt."""
+        self._started_at = time.monotonic()
+        self._polls = polls and self._window.uses_tokens
+        self.asks_for_token = self._polls and (needs_token or self.stage is Stage.SENDING)
+
+    def note_sent(self) -> None:
+        if self._upload and self.leaves_when_sent:
+            self._window.accept(self._upload, is_confirmed=False)
+
+    def note_token(self) -> None:
+        self._window.has_seen_token = True
+        self._token_at = time.monotonic()
+        if self._upload:
+            self._window.accept(self._upload)
+
+    def note_lost_token(self) -> None:
+        # A balancer spreads the requests over separate services.
+        if self.asks_for_token and time.monotonic() - self._token_at < PROMPT_S:
+            self._window.suspend_tokens()
+        self.leave()
+
+    def note_results(self) -> None:
+        # The service is from before 0.4.0, or a gateway removes the headers.
+        is_late = time.monotonic() - self._started_at > PROMPT_S
+        if self.asks_for_token and is_late and not self._window.has_seen_token:
+            self._window.suspend_tokens()
+        if self._upload:
+            self._window.accept(self._upload)
+        self.leave()
+
+    def note_rejection(self, reason: str) -> None:
+        if self._upload:
+            self._window.reject(self._upload, reason)
+
+    def note_failure(self, reason: str, was_slow: bool) -> None:
+        if self._upload:
+            self._window.fail(self._upload, reason, was_slow)
+        self._upload = None
+
+    def leave(self) -> None:
+        if self._upload:
+            self._window.leave(self._upload)
+        self._upload = None
