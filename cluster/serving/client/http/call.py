@@ -112,8 +112,6 @@ PROXY_ERROR_BODY = b"Internal Server Error"
 """Without `proxy_errors.py`, as under `serve run`, Serve's proxy reports a dead Ingress so."""
 MAX_LOST_REQUESTS = 60
 """The retries after that error or `too_slow`. Any other server may also answer with that body."""
-UPLOAD_GRACE_S = 30.0
-"""Extra time for a body in the window, so that the default `http.body_timeout_s` ends it first."""
 LARGE_BODY_PAUSE_S = 2.5
 """The least pause after a large body's second 429. The service reserves its room for 4 s."""
 CANCEL_TIMEOUT_S = 1.0
@@ -223,12 +221,12 @@ class ScoreCall:
         pacing = self._pacing
         if not pacing.has_entered:
             n_bytes = self._queue.count_bytes(self._request)
-            pacing.enter(n_bytes, min(left_s, self._timer.left_s), self._needs_token, wake)
+            pacing.enter(n_bytes, left_s, self._needs_token, wake)
         elif pacing.stage is Stage.REJECTED:
-            pacing.refresh()
+            pacing.refresh(self._timer)
         elif pacing.stage is not Stage.OUTSIDE:
             self._timer.update(Progress(max(self._window.moved_at, get_progress(self._url).at)))
-            failure = pacing.refresh()
+            failure = pacing.refresh(self._timer)
             if pacing.stage is Stage.WAITING and failure.at > self._clock() + self._timer.left_s:
                 raise self._give_up(failure.reason) from OutOfPatience()
         return min(left_s, pacing.compute_wait_s()) if pacing.stage is Stage.WAITING else 0.0
@@ -308,7 +306,8 @@ class ScoreCall:
 
     @property
     def _needs_token(self) -> bool:
-        return self._overlaps and self._state.can_branch
+        """Whether another request waits for this one's token, or may have to cancel it."""
+        return self._overlaps and self._state.has_other_requests
 
     @property
     def _asks_for_token(self) -> bool:
@@ -334,8 +333,7 @@ class ScoreCall:
         has_polled = self._has_polled or (is_paced and self._window.has_seen_token)
         if self._polling.is_on and (has_polled or self._expects_poll):
             grace_s = min(self._poll_grace_s, max(self._timer.left_s, POLL_GRACE_S))
-            if is_paced:
-                grace_s += UPLOAD_GRACE_S
+            grace_s += self._pacing.upload_grace_s
             seconds = min(seconds, self._timer.interval_s + grace_s)
         return max(seconds, MIN_TIMEOUT_S)
 

@@ -76,8 +76,8 @@ class CallState:
         return bool(self._finished)
 
     @property
-    def can_branch(self) -> bool:
-        return bool(self.queue) and self._n_branches < self._max_branches
+    def has_other_requests(self) -> bool:
+        return bool(self.queue) or self._n_branches > 1
 
     def tick(self) -> int:
         """Return a number that orders the starts and ends of requests."""
@@ -97,7 +97,7 @@ class CallState:
     def add_branch(self) -> Request:
         """Return the first request of a new branch, or an empty one if there is to be none."""
         with self._lock:
-            if not self.can_branch:
+            if not self.queue or self._n_branches >= self._max_branches:
                 return []
             self._n_branches += 1
             return self.queue.pop()

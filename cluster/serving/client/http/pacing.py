@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 
 from cluster.serving.client.http.upload_window import Failure, Rank, Stage, Upload, UploadWindow
+from cluster.serving.progress import StallTimer
 
 TOKEN_WAIT_S = 0.001
 """The wait with which a request asks for its token at once. A wait of 0 means a cancellation."""
@@ -14,6 +15,9 @@ PROMPT_S = 2.0
 """A token is useless if results come after this time without it, or if it is lost sooner."""
 SLOW_UPLOAD_S = 20.0
 """If an upload fails after this time, the link may be the cause."""
+MIN_BYTES_PER_S = 32 * 2**10
+MAX_UPLOAD_GRACE_S = 30.0
+"""With this much extra time, the default `http.body_timeout_s` ends an upload first."""
 CHECK_INTERVAL_S = 1.0
 
 
@@ -52,6 +56,13 @@ class Pacing:
         is_unanswered = self._polls and self.stage in (Stage.UNPACED, Stage.SENDING)
         return is_unanswered and time.monotonic() - self._started_at >= SLOW_UPLOAD_S
 
+    @property
+    def upload_grace_s(self) -> float:
+        """The time that the body adds to the timeout of its request."""
+        if self._upload is None or self.stage is Stage.ACCEPTED or self.stage is Stage.OUTSIDE:
+            return 0.0
+        return min(self._upload.n_bytes / MIN_BYTES_PER_S, MAX_UPLOAD_GRACE_S)
+
     def enter(
         self, n_bytes: int, left_s: float, needs_token: bool, wake: Callable[[], object]
     ) -> None:
@@ -59,10 +70,11 @@ class Pacing:
         self._overdue_at = time.monotonic() + left_s / 2
         self._window.enter(self._upload, needs_token)
 
-    def refresh(self) -> Failure:
+    def refresh(self, timer: StallTimer) -> Failure:
         """Check again for room, and return the window's latest failure."""
+        is_overdue = time.monotonic() >= self._overdue_at or timer.left_s < timer.patience_s / 2
         if self._upload:
-            self._window.refresh(self._upload, time.monotonic() >= self._overdue_at)
+            self._window.refresh(self._upload, is_overdue)
         return self._window.failure
 
     def compute_wait_s(self) -> float:

@@ -49,7 +49,7 @@ class Stage(Enum):
 
 
 class Rank(NamedTuple):
-    """The urgency of a body. It is overdue if it has waited for half of its time limit."""
+    """The urgency of a body. It is overdue after half of its deadline or its patience."""
 
     priority: int
     is_overdue: bool = False
@@ -172,6 +172,8 @@ class UploadWindow:
         n_shares = min(upload.n_concurrent, len(self._uploads[Stage.SENDING]))
         bytes_per_s = n_shares * upload.n_bytes / seconds
         size = min(bytes_per_s * TARGET_UPLOAD_S, MAX_SIZE)
+        # Growth is gradual, because a service that fills up rejects all that is in the window.
+        size = min(size, self._size + upload.n_bytes / 2)
         self._size = size if seconds > MAX_UPLOAD_S else max(size, self._size)
 
     def _widen_room(self, upload: Upload) -> None:

@@ -1,0 +1,236 @@
+"""Concurrent uploads over a slow link and to a full service, in virtual time."""
+
+import asyncio
+import io
+import time
+from itertools import cycle
+
+import aiohttp
+import httpx
+import pytest
+from support.http import made_score
+
+from cluster import AsyncHttpClient, rewards_of
+from cluster.config import HttpConfig
+from cluster.errors import DeadlineExceeded, NotReady
+from cluster.serving.client.http import seen_progress
+from cluster.serving.client.http.response import HttpResponse
+from cluster.serving.client.http.transport import HttpTransport
+from cluster.serving.http.app import build_http_app
+from cluster.serving.http.polled_requests import PolledRequests
+from cluster.serving.progress import Progress
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+MB = 10**6
+SAMPLE_BYTES = 25_000
+CALL_SIZE = 40
+"""Such a call has 1 MB, and is not merged with others."""
+TOKENS_PER_MB = MB // 16
+CHUNK_BYTES = 2**16
+
+
+class Network:
+    """The real HTTP layer behind a shared link. A sample's reward is its prompt."""
+
+    plan_id = ""
+
+    def __init__(self):
+        self.bytes_per_s = 100 * MB
+        self.scoring_s = 1
+        self.is_down = False
+        self.n_uploaded = self.n_requests = self.n_running = self.most_running = 0
+        self.wire = asyncio.Lock()
+        self.serve()
+
+    def serve(self, n_services=1, polls=True, **limits):
+        config = HttpConfig(**limits)
+        apps = []
+        for _ in range(n_services):
+            polled = PolledRequests(config.deadline_s, self.progress, lambda _: asyncio.sleep(0))
+            apps.append(build_http_app(self, config, polled=polled if polls else None))
+        self.apps = cycle(apps)
+
+    async def progress(self):
+        return [Progress(time.monotonic(), "it is scoring")]
+
+    async def score(self, samples, options):
+        self.n_running += 1
+        self.most_running = max(self.most_running, self.n_running)
+        try:
+            await asyncio.sleep(self.scoring_s)
+        finally:
+            self.n_running -= 1
+        return [made_score(float(sample.body[0])) for sample in samples]
+
+    async def score_each(self, samples, options, emit):
+        emit(dict(enumerate(await self.score(samples, options))))
+
+    async def ready(self):
+        return True
+
+    async def carry(self, data):
+        if not isinstance(data, bytes | io.BytesIO):
+            async for part in data:
+                async for chunk in self.carry(part):
+                    yield chunk
+            return
+        body = io.BytesIO(data) if isinstance(data, bytes) else data
+        while chunk := body.read(CHUNK_BYTES):
+            async with self.wire:
+                await asyncio.sleep(len(chunk) / self.bytes_per_s)
+            self.n_uploaded += len(chunk)
+            yield chunk
+
+    async def request(self, method, url, timeout_s, data=b"", **options):
+        self.n_requests += 1
+        if self.is_down:
+            await asyncio.sleep(min(timeout_s, 10))
+            raise aiohttp.ClientConnectionError("no route to host")
+        transport = httpx.ASGITransport(next(self.apps))
+        async with asyncio.timeout(timeout_s), httpx.AsyncClient(transport=transport) as client:
+            sent = await client.request(method, url, content=self.carry(data), **options)
+        return HttpResponse(sent.status_code, sent.content, sent.headers.get("Retry-After"))
+
+
+@pytest.fixture
+def network(monkeypatch):
+    network = Network()
+    monkeypatch.setattr(HttpTransport, "_request", network.request)
+    monkeypatch.setattr(seen_progress, "_by_url", {})
+    return network
+
+
+def make_chats(megabytes):
+    return [(str(i), "x" * SAMPLE_BYTES) for i in range(megabytes * MB // SAMPLE_BYTES)]
+
+
+def start_calls(client, chats, size=CALL_SIZE, **options):
+    calls = (client.score(chats[i : i + size], **options) for i in range(0, len(chats), size))
+    return [asyncio.create_task(call) for call in calls]
+
+
+async def score_step(megabytes, size=CALL_SIZE, **settings):
+    chats = make_chats(megabytes)
+    async with AsyncHttpClient("localhost", **settings) as client:
+        results = await asyncio.gather(*start_calls(client, chats, size))
+    rewards = [reward for call in results for reward in rewards_of(call)]
+    assert rewards == list(range(len(chats)))
+
+
+@pytest.mark.parametrize("size", [1, CALL_SIZE, 10_000], ids=["singles", "calls", "one call"])
+async def test_a_step_crosses_a_slow_link_once_and_waiting_costs_no_patience(network, size):
+    network.bytes_per_s = 0.4 * MB
+
+    await score_step(megabytes=24, size=size, patience_s=30)
+
+    assert network.n_uploaded == pytest.approx(24 * MB, rel=0.01)
+
+
+@pytest.mark.parametrize("size", [1, 10_000], ids=["singles", "one call"])
+async def test_bodies_that_are_too_slow_are_halved(network, size):
+    network.serve(body_timeout_s=1)
+    network.bytes_per_s = 1 * MB
+
+    await score_step(megabytes=8, size=size)
+
+
+@pytest.mark.parametrize("size", [CALL_SIZE, 10_000], ids=["calls", "one call"])
+async def test_a_full_service_does_not_get_each_waiting_body_again(network, size):
+    network.serve(max_tokens_per_request=8 * TOKENS_PER_MB)
+    network.scoring_s = 10
+
+    await score_step(megabytes=32, size=size)
+
+    assert network.n_uploaded < 1.5 * 32 * MB
+
+
+async def test_a_client_finds_the_room_that_another_has_left(network):
+    network.serve(max_requests=4)
+    network.scoring_s = 5
+    other = asyncio.create_task(score_step(megabytes=3))
+    await asyncio.sleep(1)
+    network.scoring_s = 100
+    step = asyncio.create_task(score_step(megabytes=4))
+
+    await other
+    await asyncio.sleep(30)
+
+    assert network.n_running == 4
+    await step
+
+
+@pytest.mark.parametrize("urgency", [{"priority": 1}, {"deadline_s": 20}])
+async def test_urgent_small_and_control_calls_pass_a_steps_uploads(network, urgency):
+    network.bytes_per_s = 0.5 * MB
+    async with AsyncHttpClient("localhost") as client:
+        step = start_calls(client, make_chats(megabytes=16))
+        await asyncio.sleep(1)
+
+        await client.score(make_chats(megabytes=1), strict=True, **urgency)
+        await client.score([("1", "short")], strict=True)
+        assert await client.ready()
+
+        assert network.n_uploaded < 12 * MB
+        await asyncio.gather(*step)
+
+
+async def test_a_lone_call_needs_no_poll(network):
+    await score_step(megabytes=1)
+
+    assert network.n_requests == 1
+
+
+async def test_cancelled_calls_leave_the_window_and_the_service(network):
+    network.bytes_per_s = 1 * MB
+    network.scoring_s = 100
+    async with AsyncHttpClient("localhost") as client:
+        step = start_calls(client, make_chats(megabytes=16))
+        await asyncio.sleep(8)
+        assert network.n_running
+
+        for call in step:
+            call.cancel()
+        await asyncio.sleep(1)
+
+        assert network.n_running == 0
+        await client.score(make_chats(megabytes=6), strict=True, deadline_s=110)
+
+
+async def test_a_deadline_ends_the_wait_in_the_window(network):
+    network.bytes_per_s = 0.1 * MB
+    async with AsyncHttpClient("localhost") as client:
+        step = start_calls(client, make_chats(megabytes=16), deadline_s=5)
+
+        unsent, _ = await asyncio.wait(step, timeout=5.1)
+
+        assert {type(result) for call in unsent for result in call.result()} == {DeadlineExceeded}
+        await asyncio.gather(*step)
+
+
+async def test_waiting_calls_do_not_each_wait_for_an_outage_anew(network):
+    network.is_down = True
+    async with AsyncHttpClient("localhost", patience_s=15) as client, asyncio.timeout(31):
+        step = start_calls(client, make_chats(megabytes=32))
+        errors = await asyncio.gather(*step, return_exceptions=True)
+
+    assert {type(error) for error in errors} == {NotReady}
+    assert all("no route to host" in error.message for error in errors)
+
+
+async def test_a_service_without_polling_gets_concurrent_calls_together(network):
+    network.serve(polls=False)
+    network.scoring_s = 15
+
+    await score_step(megabytes=20)
+
+    assert network.most_running >= 14
+    assert network.n_uploaded == pytest.approx(20 * MB, rel=0.01)
+
+
+async def test_a_balancer_over_separate_services_ends_the_early_polls(network):
+    network.serve(n_services=7)
+
+    await score_step(megabytes=32)
+
+    assert network.n_uploaded < 1.5 * 32 * MB
