@@ -234,3 +234,18 @@ async def test_a_balancer_over_separate_services_ends_the_early_polls(network):
     await score_step(megabytes=32)
 
     assert network.n_uploaded < 1.5 * 32 * MB
+
+
+async def test_requests_still_overlap_after_an_accepted_one_has_failed(network):
+    async def fail_once(samples, options):
+        del network.score
+        await asyncio.sleep(0.1)
+        raise NotReady("the service is restarting")
+
+    network.score = fail_once
+    network.scoring_s = 5
+    async with AsyncHttpClient("localhost") as client:
+        await client.score(make_chats(megabytes=3), strict=True)
+        await client.score(make_chats(megabytes=8), strict=True)
+
+    assert network.most_running == 2

@@ -574,6 +574,7 @@ class ScoreCall:
             self._on_outage(reason)
         pause_s = DEFAULT_RETRY_AFTER_S if response is None else response.parse_retry_after()
         if self._polling.token:
+            self._pacing.note_failed_poll()
             self._set_pause(pause_s, reason)
         elif is_full:
             self._wait_for_room(pause_s, reason)

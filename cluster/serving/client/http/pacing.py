@@ -97,6 +97,10 @@ class Pacing:
         if self._upload:
             self._window.accept(self._upload)
 
+    def note_failed_poll(self) -> None:
+        """Note a failure, after which the loss of the token is no sign of a balancer."""
+        self._token_at = -math.inf
+
     def note_lost_token(self) -> None:
         # A balancer spreads the requests over separate services.
         if self.asks_for_token and time.monotonic() - self._token_at < PROMPT_S:
