@@ -249,3 +249,19 @@ async def test_requests_still_overlap_after_an_accepted_one_has_failed(network):
         await client.score(make_chats(megabytes=8), strict=True)
 
     assert network.most_running == 2
+
+
+@pytest.mark.parametrize("size", [3 * CALL_SIZE, 10_000], ids=["calls", "one call"])
+async def test_a_gateways_rate_limit_is_not_taken_for_a_full_service(network, monkeypatch, size):
+    rejections = [HttpResponse(429, b"Too Many Requests")]
+
+    async def request(_, *arguments, **options):
+        return rejections.pop() if rejections else await network.request(*arguments, **options)
+
+    monkeypatch.setattr(HttpTransport, "_request", request)
+    network.scoring_s = 5
+    started_at = time.monotonic()
+
+    await score_step(megabytes=15, size=size)
+
+    assert time.monotonic() - started_at < 2 * network.scoring_s

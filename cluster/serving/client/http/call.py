@@ -513,7 +513,7 @@ class ScoreCall:
         is_ingress_dead = error is None and response.status == 500 and is_from_proxy
         if (is_ingress_dead or isinstance(error, TooSlow)) and self._n_lost < MAX_LOST_REQUESTS:
             self._n_lost += 1
-            self._schedule_retry(str(error or _PLAIN_500_MESSAGE), response, error is not None)
+            self._schedule_retry(str(error or _PLAIN_500_MESSAGE), response, error)
             return
         if error is None or type(error) is RewardError:  # No error of the service has this code.
             if response.status in GATEWAY_STATUSES:
@@ -539,7 +539,7 @@ class ScoreCall:
                 self._state.fail(self._request, error)
                 self._take_next_request()
         elif error.retryable:
-            self._schedule_retry(str(error), response)
+            self._schedule_retry(str(error), response, error)
         elif not isinstance(error, DeadlineExceeded) or self._deadline is None:
             raise error
         else:
@@ -566,19 +566,23 @@ class ScoreCall:
         self._request, self.pause_s = self._state.take_next()
 
     def _schedule_retry(
-        self, reason: str, response: HttpResponse | None = None, is_too_slow: bool = False
+        self, reason: str, response: HttpResponse | None = None, error: RewardError | None = None
     ) -> None:
-        """Prepare the next attempt after a failed one, and halve a body that took too long."""
-        is_full = response is not None and response.status == 429
-        if self._on_outage and not is_full:
+        """Prepare the next attempt after a failed one, and halve a body that took too long.
+
+        `error` is the service's own. A gateway's 429 has none, and says nothing about its room.
+        """
+        is_backpressure = response is not None and response.status == 429
+        if self._on_outage and not is_backpressure:
             self._on_outage(reason)
         pause_s = DEFAULT_RETRY_AFTER_S if response is None else response.parse_retry_after()
         if self._polling.token:
             self._pacing.note_failed_poll()
             self._set_pause(pause_s, reason)
-        elif is_full:
+        elif is_backpressure and error is not None:
             self._wait_for_room(pause_s, reason)
         else:
+            is_too_slow = isinstance(error, TooSlow)
             was_slow = is_too_slow or self._pacing.is_slow
             self._pacing.note_failure(reason, was_slow)
             self._set_pause(pause_s, reason)
