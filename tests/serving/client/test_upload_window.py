@@ -265,3 +265,17 @@ async def test_a_gateways_rate_limit_is_not_taken_for_a_full_service(network, mo
     await score_step(megabytes=15, size=size)
 
     assert time.monotonic() - started_at < 2 * network.scoring_s
+
+
+async def test_ctrl_c_within_a_call_frees_its_place_in_the_window(network, monkeypatch):
+    async def interrupt(*arguments, **options):
+        raise KeyboardInterrupt
+
+    async with AsyncHttpClient("localhost") as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(HttpTransport, "_request", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                await client.score(make_chats(megabytes=3))
+
+        async with asyncio.timeout(10):
+            await client.score(make_chats(megabytes=3), strict=True)

@@ -208,7 +208,7 @@ class HttpTransport:
         """Close a branch after the block. An exception cancels the requests of all branches."""
         try:
             yield
-        except (Exception, asyncio.CancelledError):
+        except (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit):
             call.abandon()
             await self._send_cancellations(call.close())
             raise
