@@ -279,3 +279,17 @@ async def test_ctrl_c_within_a_call_frees_its_place_in_the_window(network, monke
 
         async with asyncio.timeout(10):
             await client.score(make_chats(megabytes=3), strict=True)
+
+
+@pytest.mark.parametrize("n_others", [3, 4])
+async def test_a_service_that_was_briefly_full_soon_gets_all_calls(network, n_others):
+    network.serve(max_requests=4)
+    network.scoring_s = 2
+    others = asyncio.gather(*(score_step(megabytes=1) for _ in range(n_others)))
+    await asyncio.sleep(1.5)
+    network.scoring_s = 10
+
+    async with asyncio.timeout(2 * network.scoring_s):
+        await score_step(megabytes=12, size=3 * CALL_SIZE)
+
+    await others

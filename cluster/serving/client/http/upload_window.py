@@ -34,6 +34,9 @@ MAX_UPLOAD_S = 10.0
 """Only a longer upload shrinks it, because a busy service also delays its tokens."""
 TRIAL_BYTES_PER_S = 128 * 2**10
 """The traffic with which a client finds out whether others have left it more room."""
+FIRST_TRIAL_S = 2.0
+TRIAL_BACKOFF = 3
+"""The first trials come sooner: after this multiple of the time that the service has been full."""
 NO_TOKENS_S = 600.0
 """How long a client does without early tokens, once they have proved useless."""
 
@@ -94,6 +97,7 @@ class UploadWindow:
         self._size: float = FIRST_SIZE
         self._room = math.inf
         self._rejected_at = -math.inf
+        self._full_since = math.inf
         self._no_tokens_until = -math.inf
 
     @property
@@ -112,6 +116,7 @@ class UploadWindow:
         with self._lock:
             if not any(self._uploads.values()):
                 self._room = math.inf
+                self._full_since = math.inf
             upload.number = next(self._numbers)
             n_unpaced = sum(each.n_bytes for each in self._uploads[Stage.UNPACED])
             is_light = n_unpaced + upload.n_bytes <= min(UNPACED_BYTES, self._size)
@@ -148,6 +153,7 @@ class UploadWindow:
             self._move(upload, Stage.REJECTED)
             self._room = sum(each.n_bytes for each in self._uploads[Stage.ACCEPTED])
             self._rejected_at = time.monotonic()
+            self._full_since = min(self._full_since, self._rejected_at)
             self.failure = Failure(self._rejected_at, reason)
 
     def fail(self, upload: Upload, reason: str, was_slow: bool) -> None:
@@ -182,6 +188,7 @@ class UploadWindow:
         n_accepted = sum(each.n_bytes for each in self._uploads[Stage.ACCEPTED])
         if upload.is_beyond_room:
             self._room += upload.n_bytes
+            self._full_since = math.inf
         self._room = max(self._room, n_accepted + upload.n_bytes)
 
     def _admit_waiting(self) -> None:
@@ -199,7 +206,10 @@ class UploadWindow:
             return n_in_window + upload.n_bytes <= self._size and self._fits_room(upload)
         if self._fits_room(upload) or not self._count_bytes(upload.rank, Stage.ACCEPTED):
             return True
-        return time.monotonic() >= self._rejected_at + upload.n_bytes / TRIAL_BYTES_PER_S
+        full_s = self._rejected_at - self._full_since
+        backoff_s = max(FIRST_TRIAL_S, TRIAL_BACKOFF * full_s)
+        wait_s = min(backoff_s, upload.n_bytes / TRIAL_BYTES_PER_S)
+        return time.monotonic() >= self._rejected_at + wait_s
 
     def _fits_room(self, upload: Upload) -> bool:
         if self._room == math.inf:
