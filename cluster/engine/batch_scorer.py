@@ -10,7 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 
 import torch
@@ -21,6 +21,7 @@ from cluster.engine import progress
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.heads.heads import HeadReader, HeadResult
+from cluster.engine.memory_errors import make_memory_error
 from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.out_of_memory import run_if_it_fits
@@ -65,6 +66,30 @@ class BatchScorer:
             return self._score_in_batches(encodings)
         readable = [self.head_reader.prepare_encoding(encoding) for encoding in encodings]
         return with_errors(readable, self._score_in_batches(valid_items(readable)))
+
+    def compute_raw_outputs(self, encodings: Sequence[Encoding]) -> list[float]:
+        """Return all outputs of the head before any activation, without using the prefix cache."""
+        if self.head_reader is not None:
+            encodings = valid_items(list(map(self.head_reader.prepare_encoding, encodings)))
+        uncached = replace(self, prefix_cache=PrefixCache(0))
+        outputs: dict[int, list[float]] = {}
+        for indices in uncached.plan_batches(encodings):
+            rows = uncached._run_raw_batch([encodings[i] for i in indices])
+            outputs.update(zip(indices, rows, strict=True))
+        return [output for i in range(len(encodings)) for output in outputs[i]]
+
+    @torch.inference_mode()
+    def _run_raw_batch(self, encodings: Sequence[Encoding]) -> list[list[float]]:
+        batch = self.pack_batch(encodings)
+        if isinstance(self.model, EncoderClassifier):
+            return [logits_K.tolist() for logits_K in self.model.compute_logits(batch)]
+        if self.head_reader is None:
+            return [[reward] for reward in self.compute_rewards(batch, None)]
+        places = [self.head_reader.find_positions(e.input_ids, e.prompt_len) for e in encodings]
+        return [
+            outputs_RK.flatten().tolist() + gate_GK.flatten().tolist()
+            for outputs_RK, gate_GK in self.model.compute_head_outputs(batch, places)
+        ]
 
     def _score_in_batches(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         results: dict[int, Score | RewardError] = {}
@@ -224,12 +249,4 @@ def _is_finite(reading: HeadResult) -> bool:
 
 
 def _build_out_of_memory_error(encoding: Encoding, longest_scored: int) -> ScoringFailed:
-    if 2 * encoding.n_tokens <= longest_scored:  # The margin allows for fragmentation.
-        return ScoringFailed(
-            f"out of memory on {encoding.n_tokens} tokens alone, although {longest_scored} tokens "
-            "fit earlier; check which other process has taken the device's memory"
-        ).blame_sample(False)
-    return ScoringFailed(
-        f"out of memory on {encoding.n_tokens} tokens alone: this conversation does not fit even "
-        "in a batch of its own; lower max_tokens, or use a device with more memory"
-    )
+    return make_memory_error(encoding.n_tokens, longest_scored)

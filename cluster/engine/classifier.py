@@ -151,16 +151,20 @@ class EncoderClassifier(PackedRewardModel):
     def forward(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None = None
     ) -> Tensor:
+        return torch.stack(list(map(self._select_reward, self.compute_logits(batch))))
+
+    def compute_logits(self, batch: Batch) -> list[Tensor]:
+        """Return each sequence's float32 logits for all labels."""
         inputs = list(unpack_sequences(batch))
         if self.packed is not None:
             logits = self.packed.compute_logits(
                 [self._build_model_inputs(ids[None]) for ids in inputs]
             )
-            return torch.stack([self._select_reward(logits_K.float()) for logits_K in logits])
+            return [logits_K.float() for logits_K in logits]
         by_shape: dict[tuple[int, int], list[int]] = {}
         for index, ids in enumerate(inputs):
             by_shape.setdefault(self._choose_batch_shape(len(ids)), []).append(index)
-        rewards_N = torch.empty(len(inputs))
+        by_index: dict[int, Tensor] = {}
         for (size, length), indices in by_shape.items():
             for start in range(0, len(indices), size):
                 group = indices[start : start + size]
@@ -168,9 +172,8 @@ class EncoderClassifier(PackedRewardModel):
                 if self._config.numerics == "invariant":
                     rows += rows[:1] * (size - len(rows))
                 logits_BK = self._compute_padded_logits(rows, length).float().cpu()
-                for index, logits_K in zip(group, logits_BK, strict=False):
-                    rewards_N[index] = self._select_reward(logits_K)
-        return rewards_N
+                by_index.update(zip(group, logits_BK, strict=False))
+        return [by_index[index] for index in range(len(inputs))]
 
     def _choose_batch_shape(self, n_tokens: int) -> tuple[int, int]:
         """Return the batch size and the padded length for a sequence of `n_tokens`."""

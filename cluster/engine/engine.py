@@ -12,6 +12,7 @@ import time
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
 from traceback import clear_frames
@@ -45,6 +46,7 @@ from cluster.engine.footprint import make_limit_error, require_weights_fit
 from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.heads.heads import HeadReader
 from cluster.engine.host_memory import HostMemory, list_tensors, release_cuda_cache
+from cluster.engine.known_answers import CHATS, AnswerSource
 from cluster.engine.lm_head import (
     compute_label_mass,
     get_embedding,
@@ -458,13 +460,7 @@ class Engine:
 
     def warm_up(self) -> None:
         """Run one small forward pass, so that no request pays for lazy initialization."""
-        step = self._head_reader.head.step_ending if self._head_reader else ""
-        chat: list[Message] = [
-            {"role": "user", "content": "Warm up."},
-            {"role": "assistant", "content": f"Warm.{step}"},
-        ]
-        reference_end = self._head_reader.head.reference_end if self._head_reader else ""
-        (encoding,) = self.encoder.encode_all([f"a{reference_end}b" if reference_end else chat])
+        encoding = self._fixed_chats[0]
         if isinstance(encoding, TooLong):
             raise ModelRefused(
                 f"max_tokens is {self.encoder.max_tokens}, which is too low for even a one-word "
@@ -475,6 +471,37 @@ class Engine:
             raise ModelRefused(
                 f"cannot load the model, because it failed to score a short warm-up chat: {result}"
             )
+
+    @cached_property
+    def _fixed_chats(self) -> Sequence[Encoding | RewardError]:
+        """The encodings of `CHATS`, in a form that the head can read."""
+        head = self._head_reader.head if self._head_reader else None
+        if head and head.reference_end:
+            pairs = (("a", "b"), *CHATS[1:])
+            return self.encoder.encode_all([head.reference_end.join(pair) for pair in pairs])
+        step = head.step_ending if head else ""
+        chats: list[list[Message]] = [
+            [{"role": "user", "content": prompt}, {"role": "assistant", "content": response + step}]
+            for prompt, response in CHATS
+        ]
+        return self.encoder.encode_all(chats)
+
+    def list_answer_sources(self) -> dict[str, AnswerSource]:
+        """Return each adapter by name, and the model as "", for a replica's known-answer check."""
+        engines = self.adapters if self.info.headless else {"": self, **self.adapters}
+        return {
+            name: AnswerSource(
+                engine.info,
+                valid_items(engine._fixed_chats),
+                partial(self._compute_answers, engine),
+            )
+            for name, engine in engines.items()
+        }
+
+    def _compute_answers(self, engine: Engine, chats: Sequence[Encoding]) -> list[float] | None:
+        outputs = run_if_it_fits(engine._make_batch_scorer().compute_raw_outputs, chats)
+        self._hold_memory()
+        return outputs
 
     def _enable_prefix_cache(self, base_cache: PrefixCache | None) -> None:
         layout = self.prefix_cache.layout

@@ -79,7 +79,7 @@ async def test_overlong_chats_may_overtake_the_first_reward():
 def test_a_device_that_has_lost_its_memory_opens_the_breaker():
     breaker = CircuitBreaker()
     rewards_of([GOOD] * 128, 0, breaker=breaker)
-    error = _build_out_of_memory_error(SimpleNamespace(n_tokens=600), longest_scored=1000)
+    error = _build_out_of_memory_error(SimpleNamespace(n_tokens=1200), longest_scored=1000)
     with pytest.raises(ScoringFailed, match="no substitute is used"):
         rewards_of([error] * 128, 0, breaker=breaker)
 

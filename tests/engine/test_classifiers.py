@@ -8,6 +8,7 @@ import torch
 import transformers
 from safetensors.numpy import load_file
 from support.architectures import SMALL, save_random
+from support.bad_gpu import compute_answers
 from support.checkpoints import edit_config
 from support.scoring import alone, load_engine, rewards
 
@@ -15,6 +16,7 @@ from cluster import ChatWithTools, EngineConfig, OfflineScorer, verify
 from cluster.data.judge_input import JudgeInput
 from cluster.doctor import model_checks
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.known_answers import CHATS
 from cluster.errors import ConfigError, InvalidInput, ModelRefused, TooLong
 from cluster.types import Packed
 
@@ -238,3 +240,10 @@ def test_an_encoder_cannot_be_a_hosted_judge(tmp_path):
     encoder = ChatEncoder.load(EngineConfig(model=save_encoder(tmp_path)))
     with pytest.raises(ConfigError, match="cannot be a hosted judge"):
         encoder.place_labels(JudgeInput("x"), ["A", "B"])
+
+
+def test_the_known_answers_are_logits_whatever_the_activation(tmp_path):
+    folder = save_encoder(tmp_path)
+    engine = load_engine(folder, activation="sigmoid", dtype="float32")
+
+    assert compute_answers(engine) == pytest.approx(pipeline_scores(folder, CHATS), abs=1e-4)

@@ -4,6 +4,7 @@ import re
 import shutil
 from dataclasses import replace
 from runpy import run_path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -70,7 +71,7 @@ def test_out_of_memory_frees_the_prefix_cache_and_splits_the_batch(engine, monke
     assert [r.reward for r in results] == pytest.approx(whole[:2] + whole[3:], abs=BF16_BOUND)
 
 
-def test_out_of_memory_is_the_samples_fault_unless_a_much_longer_one_fitted(engine, monkeypatch):
+def test_out_of_memory_is_the_samples_fault_unless_a_longer_one_fitted(engine, monkeypatch):
     def no_memory(*_):
         raise torch.OutOfMemoryError
 
@@ -81,6 +82,17 @@ def test_out_of_memory_is_the_samples_fault_unless_a_much_longer_one_fitted(engi
         ("scoring_failed", False),
         ("scoring_failed", True),
     ]
+
+
+def test_out_of_memory_is_not_the_fault_of_a_length_that_has_fitted(engine, monkeypatch):
+    fitted = unrelated(300)
+    rewards(engine, fitted)
+    monkeypatch.setattr(engine, "compute_rewards", Mock(side_effect=torch.OutOfMemoryError))
+
+    [error] = engine.score(fitted)
+
+    assert not error.sample_fault
+    assert "fit earlier" in error.message
 
 
 def test_a_chat_that_fits_only_without_the_cache_is_scored(random_checkpoint):

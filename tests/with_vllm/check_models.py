@@ -75,6 +75,23 @@ def test_an_architecture_that_vllm_computes_differently_is_rejected(tmp_path):
         score(tmp_path)
 
 
+def test_the_known_answers_use_no_cached_token(tmp_path):
+    save_random(tmp_path, "LlamaConfig", WIDE)
+    backend = load(tmp_path)
+    longest = max(ENCODINGS, key=lambda each: each.n_tokens)
+    backend.score([longest])
+    stats = backend.prompt_stats
+
+    outputs = backend.list_answer_sources()[""].compute([longest])
+
+    assert outputs == pytest.approx(plain_rewards(tmp_path, [longest]), abs=2e-4)
+    assert backend.prompt_stats == stats
+    for use_cache in (False, True):
+        [(_, n_cached)] = backend._worker.call("score", [longest.input_ids], [""], use_cache)
+        assert bool(n_cached) == use_cache
+    backend.sleep(keep=False)
+
+
 def test_tensor_parallelism_matches_transformers(tmp_path, monkeypatch):
     monkeypatch.setenv("VLLM_CPU_OMP_THREADS_BIND", "nobind")  # or each rank needs a NUMA node
     save_random(tmp_path, "LlamaConfig", WIDE)

@@ -348,6 +348,23 @@ class PackedRewardModel(nn.Module):
         """
         head = self.custom_head
         assert head is not None
+        return [
+            head.compute_result(
+                outputs_RK.to(self.head_dtype).double().cpu().numpy(),
+                gate_GK.double().cpu().numpy(),
+            )
+            for outputs_RK, gate_GK in self.compute_head_outputs(batch, places_N, wrap)
+        ]
+
+    def compute_head_outputs(
+        self,
+        batch: Batch,
+        places_N: Sequence[HeadPositions],
+        wrap: Callable[[AttentionFn], AttentionFn] | None = None,
+    ) -> list[tuple[Tensor, Tensor]]:
+        """Return the raw outputs of the custom head and of its gate for each sequence."""
+        head = self.custom_head
+        assert head is not None
         if self.numerics == "reference":
             results = []
             for hidden_TD, at in zip(self._compute_reference_states(batch), places_N, strict=True):
@@ -371,13 +388,7 @@ class PackedRewardModel(nn.Module):
                     strict=True,
                 )
             )
-        return [
-            head.compute_result(
-                outputs_RK.to(self.head_dtype).double().cpu().numpy(),
-                gate_GK.double().cpu().numpy(),
-            )
-            for outputs_RK, gate_GK in results
-        ]
+        return results
 
     def _apply_gate(self, head: RewardHead, hidden_GD: Tensor) -> Tensor:
         """Apply the head's gating network, which weights its objectives, to `hidden_GD`.

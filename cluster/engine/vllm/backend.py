@@ -9,6 +9,7 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -29,6 +30,7 @@ from cluster.engine.device import compute_dtype, require_device, resolve_device
 from cluster.engine.encoding.ambiguities import warn_about_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.trained_padding import resolve_trained_padding
+from cluster.engine.known_answers import CHATS, AnswerSource
 from cluster.engine.loading.memory import read_free_bytes
 from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
 from cluster.engine.vllm.adapters import check_adapter, copy_adapter
@@ -147,6 +149,7 @@ class VllmBackend:
         progress.log.info("Loading %s with vLLM.", config.model)
         self._worker = WorkerProcess()
         trial = encode_trial(encoder)
+        self._fixed_chats = valid_items(encoder.encode_all(CHATS))
         options = build_options(self._config, encoder.max_tokens)
         try:
             expected = compute_expected(self._worker, self._config, options["dtype"], trial)
@@ -259,6 +262,24 @@ class VllmBackend:
             computed_tokens=stats.computed_tokens + sum(map(len, ids)) - sum(cached),
         )
         return list(rewards)
+
+    def list_answer_sources(self) -> dict[str, AnswerSource]:
+        """Return each adapter by name, and the model as "", for a replica's known-answer check."""
+        revisions = {"": self.info.revision, **self.info.adapters}
+        return {
+            name: AnswerSource(
+                replace(self.info, revision=revision),
+                self._fixed_chats,
+                partial(self._compute_answers, name),
+            )
+            for name, revision in revisions.items()
+        }
+
+    def _compute_answers(self, adapter: str, chats: Sequence[Encoding]) -> list[float]:
+        ids = [chat.input_ids for chat in chats]
+        use_cache = False
+        results = self._worker.call("score", ids, [adapter] * len(ids), use_cache)
+        return [logit for logit, _ in results]
 
     def _build_score(
         self, index: int, encoding: Encoding, reward: float, forward_s: float

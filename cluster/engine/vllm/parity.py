@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 from cluster.config import EngineConfig
@@ -11,6 +10,8 @@ from cluster.engine.checkpoint.formats import get_quantization_method
 from cluster.engine.checkpoint.tensor_files import read_tensors
 from cluster.engine.device import resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.known_answers import TOLERANCES as TOLERANCES
+from cluster.engine.known_answers import compute_limit, measure_difference
 from cluster.engine.vllm.checks import refuse
 from cluster.engine.vllm.process import WorkerProcess
 from cluster.types import Encoding
@@ -21,9 +22,6 @@ CHATS = (
     ("Name three fruits.", "Apples, pears and plums are fruits. " * 20),
     ("Add 17 and 25.", "17 + 25 = 43"),
 )
-TOLERANCES = {"float32": 2**-10, "float16": 2**-5, "bfloat16": 2**-3}
-"""The allowed root-mean-square difference by dtype, as a share of the largest reward (at least 1).
-The limit for bfloat16 is 16 to 32 units in the last place, so it detects only gross errors."""
 
 
 def encode_trial(encoder: ChatEncoder) -> list[Encoding]:
@@ -52,8 +50,8 @@ def require_same_rewards(
     config: EngineConfig, dtype: str, rewards: Sequence[float], expected: Sequence[float]
 ) -> None:
     """Raise ModelRefused if `rewards` differ from `expected` by more than rounding in `dtype`."""
-    difference = math.dist(rewards, expected) / math.sqrt(len(expected))
-    limit = TOLERANCES[dtype] * max(1.0, *map(abs, expected))
+    difference = measure_difference(rewards, expected)
+    limit = compute_limit(dtype, expected)
     if not difference <= limit:
         raise refuse(
             config,

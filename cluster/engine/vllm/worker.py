@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 import traceback
+import uuid
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from typing import Any
@@ -84,18 +85,20 @@ class Worker:
         self._adapters[name] = LoRARequest(name, len(self._adapters) + 1, folder)
         self._llm.llm_engine.add_lora(self._adapters[name])
 
-    def score(self, sequences: list[Any], adapters: list[str]) -> list[tuple[float, int]]:
+    def score(
+        self, sequences: list[Any], adapters: list[str], use_cache: bool = True
+    ) -> list[tuple[float, int]]:
         """Return each sequence's raw logit, and how many of its tokens were cached.
 
         Attention multiplies unused cache slots by zero, so a NaN that one sequence leaves in the KV
         cache also reaches others, even in later batches. The cache is therefore erased after a NaN,
         and each affected sequence is scored again alone.
         """
-        results = self._classify(sequences, adapters)
+        results = self._classify(sequences, adapters, use_cache)
         if failed := [i for i, (logit, _) in enumerate(results) if not math.isfinite(logit)]:
             self._erase_cache()
         for i in failed:
-            (results[i],) = self._classify([sequences[i]], [adapters[i]])
+            (results[i],) = self._classify([sequences[i]], [adapters[i]], use_cache)
             if not math.isfinite(results[i][0]):
                 self._erase_cache()
         return results
@@ -108,11 +111,16 @@ class Worker:
         if not self._llm.reset_prefix_cache():
             raise RuntimeError("vLLM did not reset its prefix cache")
 
-    def _classify(self, sequences: list[Any], adapters: list[str]) -> list[tuple[float, int]]:
+    def _classify(
+        self, sequences: list[Any], adapters: list[str], use_cache: bool
+    ) -> list[tuple[float, int]]:
         from vllm import PoolingParams
 
+        prompts = [{"prompt_token_ids": ids.tolist()} for ids in sequences]
+        if not use_cache:
+            prompts = [prompt | {"cache_salt": uuid.uuid4().hex} for prompt in prompts]
         outputs = self._llm.encode(
-            [{"prompt_token_ids": ids.tolist()} for ids in sequences],
+            prompts,
             PoolingParams(use_activation=False),  # The default applies a sigmoid.
             pooling_task="classify",
             lora_request=[self._adapters[name] if name else None for name in adapters],

@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from support import heads
+from support.bad_gpu import compute_answers
 from support.checkpoints import edit_config, edit_weights, save_adapter
 from support.heads import CHATS, FAMILIES, PLAIN, QUESTION, STEP_ID, SUMMARY, published, save_family
 from support.public_templates import answer, system, user
@@ -57,6 +58,7 @@ def assert_scores_as(family, folder, original=None, body=None, **settings):
     encodings = engine.encoder.encode_all(CHATS)
     expected = published(original or folder, family, encodings, body)
     assert rewards(engine, encodings) == pytest.approx(expected, abs=2e-4)
+    assert len(set(compute_answers(engine))) > 1
 
 
 def encode_ids(scorer, *conversations):
