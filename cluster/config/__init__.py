@@ -371,6 +371,8 @@ class ReplicaConfig(Stored):
     indices or UUIDs, as in CUDA_VISIBLE_DEVICES. With `engine.tensor_parallel`, each replica takes
     that many consecutive entries. `all` means every GPU of every node. See also
     `engine.max_memory_gib`."""
+    known_answer_check: bool = True
+    """Replace a replica whose outputs for a few fixed chats have changed, as on a faulty GPU."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -112,6 +112,8 @@ def snapshot_checks(now: Snapshot) -> Iterator[Check]:
         yield Check(deployment.name, "ok" if healthy else "problem", text + hint)
     for model in {info.model: info for info in (*now.models, now.standby_model) if info}.values():
         yield Check("model", "problem" if model.load_error else "ok", _describe_model(model))
+    for fault in now.faulty_replicas:
+        yield Check("device", "note", fault.describe())
     for line in now.full_disks:
         yield Check("disk", "problem", line)
     if now.queue is not None:

@@ -253,10 +253,14 @@ def _bind_replicas(
         **counts,
         **overrides,
     }
-    # A node of an earlier release does not know this argument.
-    muting = {} if config.metrics.serve_counters else {"serve_counters": False}
+    switches = {
+        "serve_counters": config.metrics.serve_counters,
+        "known_answer_check": config.replica.known_answer_check,
+    }
+    # A node of an earlier release does not know these arguments.
+    disabled = {name: False for name, is_on in switches.items() if not is_on}
     return _make_deployment(Replica, REPLICA, options, runtime_env).bind(
-        engine, factory, config.replica.stuck_after_s, shared, **muting
+        engine, factory, config.replica.stuck_after_s, shared, **disabled
     )
 
 

@@ -50,7 +50,14 @@ class Asleep(NotBegun):
 
 
 class Loading(NotBegun):
-    """The replica did not run the batch because it is loading a model."""
+    """The replica did not run the batch because it is loading a model, or is to be replaced.
+
+    Attributes:
+        is_suspect: Whether the batch did run, after which the replica was found to be faulty. It is
+            no subclass, because a batcher of an earlier release could not unpickle one.
+    """
+
+    is_suspect = False
 
 
 class Source(NamedTuple):
@@ -134,6 +141,7 @@ class BatchResult(Stored):
             items that have one.
         plan: The id of the service's composite reward config (`RewardPlan`), or "" if it has none.
         cache_use: The batch's hits and misses in the prefix cache, if the batcher is to count them.
+        lacks_memory: Whether the replica had no memory even for its known-answer check.
     """
 
     rewards_N: Floats
@@ -148,6 +156,7 @@ class BatchResult(Stored):
     parts: Mapping[int, Parts] = field(default_factory=dict)
     plan: str = ""
     cache_use: PromptCacheStats | None = None
+    lacks_memory: bool = False
 
     @classmethod
     def from_items(cls, items: Sequence[ItemResult | RewardError], load: str = "") -> BatchResult:

@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: A replica has been unresponsive for five minutes and receives no batches
           action: Serve should have replaced it. Check the node's network and GPU, and kill the replica's process.
+      - alert: RewardReplicaFaulty
+        expr: max by (application, faulty_replica, faulty_node, faulty_gpu, last_good_check) (ray_reward_faulty_replica) > 0
+        for: 0m
+        labels: {severity: critical}
+        annotations:
+          summary: A replica has failed the known-answer check. Rewards that it delivered since its last good check may be wrong, and cannot be recalled
+          action: The alert's labels name the replica, its node and GPU, and that time. Test the GPU, and consider repeating the training steps since then.
       - alert: RewardWeightsRefused
         expr: max by (application) (ray_reward_weights_refused) > 0
         for: 1m

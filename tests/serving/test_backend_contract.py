@@ -10,6 +10,7 @@ from contextlib import closing
 import psutil
 import pytest
 import torch
+from support.bad_gpu import pack_tensors
 from support.checkpoints import changed, edit_weights, save_adapter
 from support.processes import actors, frozen, pid
 from support.serving import TEST_TIMEOUT_S, client_of, deployed, until
@@ -19,6 +20,7 @@ from cluster import HttpClient, RewardService
 from cluster.config import ClusterConfig, EngineConfig, ReplicaConfig, SchedulerConfig
 from cluster.engine.checkpoint import locate
 from cluster.errors import InvalidInput, NotFinite, TooLong, UnknownAdapter
+from cluster.lab.chaos.damage import damage_replica, find_replicas
 from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
@@ -205,6 +207,23 @@ def test_a_call_outlives_a_killed_process(service, served, expect, victim):
             target.kill()
         assert call.result() == expect(SEQUENCES)
     until(lambda: all(map(has_ended, processes)))
+
+
+def test_calls_wait_while_a_replica_with_damaged_weights_is_replaced(service, served, expect):
+    def overwrite(backend, tensors):
+        backend.load_weights(tensors, backend.info.revision)
+
+    update(service, served, "before the damage")
+    assert not snapshot(APP).faulty_replicas, "no earlier test may have raised a false alarm"
+    [(replica_id, actor)] = find_replicas(APP).items()
+    damaged = served | {"model.norm.weight": -served["model.norm.weight"]}
+
+    assert damage_replica(actor, overwrite, pack_tensors(damaged))
+    service.sleep()
+    service.wake()
+
+    assert rewards(service) == expect(SEQUENCES)
+    assert [fault.replica for fault in snapshot(APP).faulty_replicas] == [replica_id]
 
 
 if VLLM_PYTHON:

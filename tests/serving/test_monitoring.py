@@ -40,6 +40,7 @@ HEALTHY_AND_FAILING_SERIES = {
     "ray_serve_proxy_status": ("2x60", "3x60"),
     "ray_reward_oldest_item_seconds": ("1x60", "121x60"),
     "ray_reward_struck_replicas": ("0x60", "1x60"),
+    "ray_reward_faulty_replica": ("0x60", "1x60"),
     "ray_reward_weights_refused": ("0x60", "1x60"),
     'ray_reward_errors_total{code="invalid_input"}': ("0+9x60", "0x60"),
     'ray_reward_errors_total{code="scoring_failed"}': ("0x60", "0+9x60"),

@@ -29,6 +29,7 @@ from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.affinity import PrefixAffinity
 from cluster.serving.batching.autoscaling_metrics import AutoscalingMonitor
 from cluster.serving.batching.dispatcher import Dispatcher
+from cluster.serving.batching.fault_monitor import FaultMonitor
 from cluster.serving.batching.job_calls import JobCalls
 from cluster.serving.batching.load_tracker import LoadTracker, QueueState, make_autoscaling_stats
 from cluster.serving.batching.placement import Placement
@@ -110,6 +111,7 @@ class Batcher(StatisticsHost):
         self._n_streams: Counter[int] = Counter()  # by priority
         self._sleep_sync = CachedCall(self._read_sleep_state, 0.0)
         self._autoscaling = AutoscalingMonitor()
+        self._faults = FaultMonitor(replicas.app_name, self._exclude)
         self._stalled_since = time.monotonic()
         self._app = replicas.app_name
         self._scored_at = self._model_missed_at = -math.inf
@@ -292,6 +294,7 @@ class Batcher(StatisticsHost):
         self._metrics.record_asleep(self._sleep_level > 0)
         self._sleep_sync.start()
         self._autoscaling.poll()
+        self._faults.poll()
         self._starter.poll()
         self._runs.poll()
         self._usage.add(time.time(), self._metrics.totals.forward_s, len(pool.list_running()))
@@ -377,6 +380,15 @@ class Batcher(StatisticsHost):
     async def clear_cached_results(self) -> None:
         """Drop cached results, because the weights were replaced while the replicas slept."""
         self._table.clear_cached_results()
+
+    async def exclude_replica(self, replica_id: str) -> None:
+        """Stop using a replica that has failed its known-answer check, and drop cached results."""
+        self._exclude(replica_id)
+
+    def _exclude(self, replica_id: str) -> None:
+        if not self._dispatcher.pool.is_excluded(replica_id):
+            self._dispatcher.pool.exclude(replica_id)
+            self._table.clear_cached_results()
 
     def _admit(
         self, batch: EncodedBatch, priority: int, deadline: Deadline | float | None, wait: bool

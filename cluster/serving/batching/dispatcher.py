@@ -4,7 +4,7 @@ Each replica has at most two batches, one running and one waiting. All other seq
 scheduler, where priorities, deadlines and cancellation still apply. No remote call is awaited
 before a batch is sent, so one replica cannot delay another.
 
-A failed batch is retried ahead of new work (see the module `retries`), and a batch on a slow or
+A failed batch or item is retried first (see `retries` and `item_failures`). A batch on a slow or
 unresponsive replica is also sent to another one (see `hedging`). Invariant: every sequence gets its
 final score or error exactly once.
 """
@@ -23,6 +23,7 @@ from ray.serve.handle import DeploymentHandle
 
 from cluster.errors import NotReady, RewardError
 from cluster.serving.batching.hedging import InFlightBatches
+from cluster.serving.batching.item_failures import ItemFailures
 from cluster.serving.batching.load_tracker import LoadTracker
 from cluster.serving.batching.replica_starter import ReplicaStarter
 from cluster.serving.batching.request_table import QueuedSequence, SequenceResult
@@ -98,11 +99,12 @@ class Dispatcher:
         self._settle = settle
         self._load_tracker = load_tracker
         self._in_flight = InFlightBatches(
-            replicas, self._hedge, load_tracker.compute_rate, stuck_after_s
+            replicas, self._resend, load_tracker.compute_rate, stuck_after_s
         )
         self.pool = self._in_flight.pool
         self._retries = RetryQueue(max_attempts)
         self._poison = PoisonCache()
+        self._item_failures = ItemFailures()
         self._has_work = asyncio.Event()
         self._awake = asyncio.Event()
         self._awake.set()
@@ -179,9 +181,8 @@ class Dispatcher:
         """Return a replica and its next batch, retries first, or None if nothing is to go now."""
         if not self.pool.has_capacity(least_loaded):
             return None
-        unit = self._retries.pop_for(least_loaded)
-        if unit:
-            return least_loaded, unit
+        if self._retries and (retry := self._take_retry(least_loaded)):
+            return retry
         placed = self._form_batch(self.pool.get_loads())
         if placed is None:
             if not self._queue and not self._retries:
@@ -190,6 +191,15 @@ class Dispatcher:
         replica_id, sequences = placed
         sequences = [sequence for sequence in sequences if not self._reject_if_poison(sequence)]
         return (replica_id, DispatchUnit(sequences)) if sequences else None
+
+    def _take_retry(self, least_loaded: str) -> tuple[str, DispatchUnit] | None:
+        loads = self.pool.get_loads()
+        serving = self.pool.list_serving()
+        by_load = sorted(self.pool.list_available(), key=loads.__getitem__)
+        for replica_id in (least_loaded, *by_load):
+            if unit := self._retries.pop_for(replica_id, serving):
+                return replica_id, unit
+        return None
 
     def _reject_if_poison(self, sequence: QueuedSequence) -> bool:
         error = self._poison.get_error(sequence.key, time.monotonic())
@@ -200,7 +210,7 @@ class Dispatcher:
     async def _dispatch(self, replica_id: str, unit: DispatchUnit) -> None:
         """Send one batch to a replica, then deliver its results or queue it for a retry."""
         sequences = list(unit.sequences)
-        is_suspect = unit.failures > 0
+        is_suspect = unit.failures > 0 or unit.is_suspect
         self._in_flight.record_start(replica_id, unit, alone=is_suspect)
         self.last_sent_at = self.last_progress_at = time.monotonic()
         unique_tokens = self._load_tracker.record_sent(sequences)
@@ -211,6 +221,8 @@ class Dispatcher:
             result: BatchResult = from_bytes(response)
             assert len(result) == len(sequences), "a replica must return one result per item"
             self._load_tracker.record_cache_use(result)
+            if self.pool.is_excluded(replica_id):
+                raise Loading("the replica was found to be faulty before its result arrived")
         except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, asyncio.CancelledError) and is_being_cancelled():
                 raise
@@ -221,15 +233,16 @@ class Dispatcher:
             self.last_progress_at = time.monotonic()
             self._changed.set()
         if failure is not None and self._should_reroute(failure, replica_id):
-            self.pool.suspend(replica_id)
-            asyncio.get_running_loop().call_later(SUSPENSION_S, self.pool.resume, replica_id)
+            cause = get_cause(failure)
+            unit.is_suspect |= isinstance(cause, Loading) and cause.is_suspect
+            self._suspend_briefly(replica_id)
             self._retries.requeue(unit, conclusive=False)
             self.notify_work()
         elif failure is not None:
-            self._handle_failure(unit, sequences, failure, alone=is_suspect)
+            self._handle_failure(replica_id, unit, sequences, failure, alone=is_suspect)
         elif not unit.done:
             unit.done = True
-            self._settle_results(sequences, result)
+            self._settle_results(replica_id, unit, result)
             self._load_tracker.record_result(sequences, result, unique_tokens)
 
     async def _send(self, replica_id: str, batch: bytes, unit: DispatchUnit, alone: bool) -> Any:
@@ -264,15 +277,56 @@ class Dispatcher:
         is_not_ready = isinstance(unwrap_ray_error(error), NotReady)
         return is_not_ready and self.pool.has_alternative_to(replica_id)
 
-    def _settle_results(self, sequences: Sequence[QueuedSequence], result: BatchResult) -> None:
+    def _suspend_briefly(self, replica_id: str) -> None:
+        self.pool.suspend(replica_id)
+        asyncio.get_running_loop().call_later(SUSPENSION_S, self.pool.resume, replica_id)
+
+    def _settle_results(self, replica_id: str, unit: DispatchUnit, result: BatchResult) -> None:
+        """Deliver a batch's results, except for the errors that another replica may not have."""
         now = time.monotonic()
-        for sequence, item in zip(sequences, result.to_items(), strict=True):
+        items = result.to_items()
+        for sequence, item in zip(unit.sequences, items, strict=True):
             if isinstance(item, ItemResult):
-                item = item._replace(queue_s=max(0.0, now - sequence.entered_at - result.wall_s))
-            self._settle(sequence, item)
+                self._item_failures.record_success(sequence, item)
+                queue_s = max(0.0, now - sequence.entered_at - result.wall_s)
+                self._settle(sequence, item._replace(queue_s=queue_s))
+        if result.errors:
+            self._handle_item_errors(replica_id, unit, result)
+
+    def _handle_item_errors(self, replica_id: str, unit: DispatchUnit, result: BatchResult) -> None:
+        retry = DispatchUnit([], failed_on=unit.failed_on | {replica_id})
+        can_retry = self._can_try_another(replica_id, unit)
+        for index, error in result.errors.items():
+            sequence = unit.sequences[index]
+            final = self._item_failures.resolve(sequence, error, result.lacks_memory, can_retry)
+            if final is None:
+                retry.sequences.append(sequence)
+            else:
+                self._settle(sequence, final)
+        if not retry.sequences:
+            return
+        logger.warning(
+            "%d items failed on replica %s, and are tried on another. If this repeats for one "
+            "replica, check its device. First error: %s",
+            len(retry.sequences),
+            replica_id,
+            next(iter(result.errors.values())),
+        )
+        if result.lacks_memory:  # It fails fast, so it would attract nearly every batch.
+            self._suspend_briefly(replica_id)
+        self._resend(retry)
+
+    def _can_try_another(self, replica_id: str, unit: DispatchUnit) -> bool:
+        """Return whether a batch that has just failed has an untried replica to go to."""
+        if replica_id in unit.failed_on:  # It came back here because no other replica took it.
+            return False
+        return self.pool.refresh() and bool(
+            self.pool.list_serving() - unit.failed_on - {replica_id}
+        )
 
     def _handle_failure(
         self,
+        replica_id: str,
         unit: DispatchUnit,
         sequences: Sequence[QueuedSequence],
         error: BaseException,
@@ -293,7 +347,11 @@ class Dispatcher:
             error,
         )
         self._load_tracker.record_retry()
-        sequence = self._retries.requeue(unit, verdict.conclusive)
+        conclusive = verdict.conclusive
+        if conclusive and not is_process_lost(error):
+            conclusive = bool(unit.failed_on) or not self._can_try_another(replica_id, unit)
+            unit.failed_on |= {replica_id}
+        sequence = self._retries.requeue(unit, conclusive)
         if sequence is not None:
             final_error = make_final_error(error, unit.failures)
             if is_process_lost(error):
@@ -301,7 +359,7 @@ class Dispatcher:
             self._settle(sequence, final_error)
         self.notify_work()
 
-    def _hedge(self, unit: DispatchUnit) -> None:
+    def _resend(self, unit: DispatchUnit) -> None:
         self._load_tracker.record_retry()
         self._retries.put(unit)
         self.notify_work()

@@ -81,9 +81,10 @@ class LoadTracker:
         forward_s = result.wall_s
         scored = [i for i in range(len(result)) if i not in result.errors]
         now = time.monotonic()
-        self.drain_rate.add(unique, forward_s)
-        self._submitted_rate.add(sum(each.encoding.n_tokens for each in sequences), forward_s)
-        self.compute_rate.add(result.computed_tokens or unique, forward_s)
+        if not result.lacks_memory:  # Such a batch fails far faster than any is scored.
+            self.drain_rate.add(unique, forward_s)
+            self._submitted_rate.add(sum(each.encoding.n_tokens for each in sequences), forward_s)
+            self.compute_rate.add(result.computed_tokens or unique, forward_s)
         self._metrics.record_batch_scored(
             sum(sequences[i].encoding.n_tokens for i in scored),
             max(0.0, now - min(t.entered_at for t in sequences) - forward_s),

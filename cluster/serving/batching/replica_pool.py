@@ -55,14 +55,21 @@ class ReplicaPool:
         self._n_suspensions: Counter[str] = Counter()
         self._reserved: set[str] = set()
         self._unresponsive: set[str] = set()
+        self._faulty: set[str] = set()
         self._last_response_at: dict[str, float] = {}
         self._monitors: dict[str, asyncio.Task[None]] = {}
 
+    def refresh(self) -> bool:
+        """Learn which replicas are running, and return whether any is."""
+        running = self.list_running()
+        if running:  # Otherwise the batcher's health check still pings the last ones.
+            self._replicas = {each.replica_id.unique_id: each for each in running}
+        return bool(running)
+
     def choose(self) -> str | None:
         """Return the id of a least loaded replica, or None if no replica is running."""
-        if not (running := self.list_running()):
+        if not self.refresh():
             return None
-        self._replicas = {each.replica_id.unique_id: each for each in running}
         loads = {each: self._get_load(each) for each in self._replicas}
         least = min(loads.values())
         return random.choice([each for each, load in loads.items() if load == least])
@@ -89,9 +96,14 @@ class ReplicaPool:
         """Return the known replicas that can take another batch."""
         return [replica_id for replica_id in self._replicas if self.has_capacity(replica_id)]
 
+    def list_serving(self) -> set[str]:
+        """Return the replicas that are scoring or ready to, including those with a slow batch."""
+        busy = self._replicas.keys() & self._n_in_flight.keys()
+        return self.get_loads().keys() | (busy - self._unresponsive - self._faulty)
+
     def has_alternative_to(self, replica_id: str) -> bool:
         """Return whether another replica is running, responsive and not suspended."""
-        return bool(self._replicas.keys() - {replica_id, *self.list_unresponsive()})
+        return bool(self.get_loads().keys() - {replica_id})
 
     async def ping_available(self) -> bool:
         """Ping the replicas that have capacity, and return whether any of them responds."""
@@ -131,6 +143,13 @@ class ReplicaPool:
         """Undo one call to `suspend`."""
         self._n_suspensions -= Counter((replica_id,))
 
+    def exclude(self, replica_id: str) -> None:
+        """Never use a faulty replica again."""
+        self._faulty.add(replica_id)
+
+    def is_excluded(self, replica_id: str) -> bool:
+        return replica_id in self._faulty
+
     def reserve(self, replica_id: str) -> None:
         """Treat the replica as full until `release`, so that one batch has it to itself."""
         self._reserved.add(replica_id)
@@ -145,7 +164,8 @@ class ReplicaPool:
             monitor.cancel()
 
     def _get_load(self, replica_id: str) -> int:
-        if replica_id in self._unresponsive or self._n_suspensions[replica_id]:
+        is_unusable = replica_id in self._unresponsive or replica_id in self._faulty
+        if is_unusable or self._n_suspensions[replica_id]:
             return UNAVAILABLE_LOAD
         return (
             MAX_BATCHES_PER_REPLICA

@@ -35,6 +35,7 @@ class QueuedSequence:
         entered_at: The time at which the first of those calls arrived.
         waiters: The calls that wait for it, each with the sequence's index in that call.
         sent_at: The time at which it was sent to a replica, or None while it is queued.
+        errors: Its errors on the replicas that have tried it.
     """
 
     encoding: Encoding
@@ -44,6 +45,7 @@ class QueuedSequence:
     entered_at: float
     waiters: list[tuple[PendingCall, int]] = field(default_factory=list)
     sent_at: float | None = None
+    errors: tuple[RewardError, ...] = ()
 
     def can_join(self, priority: int, now: float) -> bool:
         """Return whether a new call can wait for this sequence instead of queueing a duplicate.

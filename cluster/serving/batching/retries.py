@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -82,6 +83,8 @@ class DispatchUnit:
             also sent elsewhere because its first replica was slow or unresponsive.
         queued: Whether the batch is in the `RetryQueue`.
         done: Whether its sequences have their results.
+        failed_on: The replicas that have failed on it and stayed alive. Others are preferred.
+        is_suspect: Whether a replica was found to be faulty right after this batch.
     """
 
     sequences: list[QueuedSequence]
@@ -89,6 +92,8 @@ class DispatchUnit:
     replica_ids: set[str] = field(default_factory=set)
     queued: bool = False
     done: bool = False
+    failed_on: frozenset[str] = frozenset()
+    is_suspect: bool = False
 
 
 class RetryQueue:
@@ -104,11 +109,15 @@ class RetryQueue:
     def __bool__(self) -> bool:
         return bool(self._units)
 
-    def pop_for(self, replica_id: str) -> DispatchUnit | None:
-        """Remove and return the first batch that is not in flight on that replica, or None."""
+    def pop_for(self, replica_id: str, serving: Collection[str] = ()) -> DispatchUnit | None:
+        """Remove and return the first batch that is not in flight on that replica, or None.
+
+        A batch returns to a replica on which it has failed only if it has failed on all `serving`.
+        """
         self._units = deque(unit for unit in self._units if not unit.done)
         for unit in self._units:
-            if replica_id not in unit.replica_ids:
+            has_better = replica_id in unit.failed_on and not unit.failed_on.issuperset(serving)
+            if replica_id not in unit.replica_ids and not has_better:
                 self._units.remove(unit)
                 unit.queued = False
                 return unit
@@ -141,7 +150,7 @@ class RetryQueue:
             return unit.sequences[0]
         half = len(unit.sequences) // 2
         for part in (unit.sequences[half:], unit.sequences[:half]):
-            self.put(DispatchUnit(part, max(1, self._max_attempts - 1)))
+            self.put(DispatchUnit(part, max(1, self._max_attempts - 1), failed_on=unit.failed_on))
         return None
 
     def clear(self) -> list[QueuedSequence]:

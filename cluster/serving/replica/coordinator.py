@@ -14,10 +14,12 @@ from typing import Any, TypeVar
 from cluster.config import EngineConfig
 from cluster.serving.control.published_weights import Published
 from cluster.serving.control.sleeping import Sleep, SleepRecord
+from cluster.serving.faulty_replica import FaultyReplica
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.protocol import ServedModel
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.runtime.app_record import AppRecord
+from cluster.serving.runtime.fault_record import FaultRecord
 from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_patches import get_unchecked_handle, route_on_current_loop
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
@@ -127,6 +129,19 @@ class ReplicaCoordinator:
         """Make every batcher drop its cached results, because the weights are being replaced."""
         if self._app:
             await call_all_replicas(self._batchers, "clear_cached_results")
+
+    async def announce_fault(self, fault: FaultyReplica) -> None:
+        """Make every batcher stop using this replica and its results."""
+        if self._app:
+            await call_all_replicas(self._batchers, "exclude_replica", fault.replica)
+
+    def record_fault(self, fault: FaultyReplica) -> list[FaultyReplica]:
+        """Store this replica's fault, and return all faults of the application."""
+        if not self._app:
+            return []
+        record = FaultRecord(self._app)
+        record.add(fault)
+        return record.read()
 
     @cached_property
     def _batchers(self) -> Any:

@@ -2,7 +2,8 @@
 
 Forward passes run in a dedicated thread, so the event loop responds to health checks during a long
 batch. A batch that stops making progress fails the health check, and Serve replaces the replica.
-After a fatal device error the process exits at once.
+After a fatal device error the process exits at once. A replica that fails the known-answer check
+rejects all batches, and then fails the health check, so that no sample is blamed for its end.
 """
 
 from __future__ import annotations
@@ -22,12 +23,22 @@ from ray.serve.exceptions import RayServeException
 from cluster.config import EngineConfig
 from cluster.engine.kernel_cache import use_local_triton_cache
 from cluster.engine.threads import limit_tokenizer_threads
-from cluster.errors import DeviceLost, EncoderChanged, InvalidInput, RewardError, TooLong
+from cluster.errors import (
+    DeviceLost,
+    EncoderChanged,
+    InvalidInput,
+    NotFinite,
+    RewardError,
+    ScoringFailed,
+    TooLong,
+)
 from cluster.serving.control.published_weights import Base, Shapes
 from cluster.serving.control.sleeping import ReplicaSyncState
 from cluster.serving.protocol import BatchResult, Loading, ServedModel, from_bytes, to_bytes
+from cluster.serving.replica.answer_check import AnswerCheck
 from cluster.serving.replica.backends import Backend, BackendFactory
 from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
+from cluster.serving.replica.fault_report import FaultReporter
 from cluster.serving.replica.file_revisions import DeployedFiles
 from cluster.serving.replica.footprint import Footprint, summarize
 from cluster.serving.replica.loaded import LoadedWeights
@@ -73,6 +84,7 @@ class Replica:
         stuck_after_s: float,
         shared_gpus: SharedGpus | None = None,
         serve_counters: bool = True,
+        known_answer_check: bool = True,
     ) -> None:
         """Set up without loading a model. Serve calls `reconfigure` next, which loads it."""
         if not serve_counters:
@@ -91,8 +103,17 @@ class Replica:
         files = None
         if shared_gpus and self._version:
             files = DeployedFiles(_get_app_name(), self._version)
+        replica_id = serve.get_replica_context().replica_id.unique_id if _get_app_name() else ""
+        self._check = AnswerCheck(known_answer_check)
+        self._faults = FaultReporter(_get_app_name(), replica_id, self._coordinator)
         self._weights = WeightManager(
-            engine, make_backend, self._device, self._coordinator, self._report_rejection, files
+            engine,
+            make_backend,
+            self._device,
+            self._coordinator,
+            self._report_rejection,
+            files,
+            self._check_answers,
         )
         self._synchronizing = CachedCall(self._weights.synchronize, 0.0)
         self._recording = CachedCall(self._record_served, 0.0)
@@ -104,7 +125,7 @@ class Replica:
         if _get_app_name():
             hide_retry_tracebacks()
             forward_engine_progress()
-            limit_worker_logs(serve.get_replica_context().replica_id.unique_id)
+            limit_worker_logs(replica_id)
 
     async def reconfigure(self, user_config: Mapping[str, Any]) -> None:
         """Load the model and adapters that Serve's `user_config` (a `WeightsConfig`) names."""
@@ -146,12 +167,16 @@ class Replica:
                 replica.
 
         Raises:
-            NotBegun: The replica is asleep or loading a model, or the `hold` token has expired.
+            NotBegun: The replica is asleep, loading a model or faulty, or `hold` has expired.
             NotReady: The weights sent with `update_weights` are lost or failed to load.
         """
         await self._synchronize_once()
         async with self._device.acquire_shared() if hold is None else self._device.use_hold(hold):
-            return await self._device.run(self._forward, self._weights.require_serving(), batch)
+            loaded = self._weights.require_serving()
+            try:
+                return await self._device.run(self._score_checked, loaded, batch, hold is not None)
+            finally:
+                await self._faults.publish()
 
     async def score_bytes(self, batch: bytes, hold: str | None = None) -> bytes:
         """Run `score` on a serialized batch, and return the serialized result."""
@@ -201,6 +226,7 @@ class Replica:
         """Return `Engine.measure_label_mass`, or None if the backend cannot measure it."""
         await self._synchronize_once()
         async with self._device.acquire_shared():
+            self._reject_if_faulty()
             measure = getattr(self._weights.require_serving().backend, "measure_label_mass", None)
             return await self._device.run(measure, encoding, tokens) if measure else None
 
@@ -237,6 +263,7 @@ class Replica:
             raise RuntimeError(f"{reason}, so Serve will replace the replica")
         self._synchronizing.start()
         self._recording.start()
+        self._faults.check_health()
         watchdog = self._watchdog
         if watchdog is not None and watchdog.measure_stall_s() > self._stuck_after_s:
             raise RuntimeError(
@@ -279,6 +306,54 @@ class Replica:
                     "resend the batch"
                 ) from error
             self._may_have_missed_calls = False
+
+    async def _check_answers(self, loaded: LoadedWeights) -> None:
+        await self._device.run(self._run_check, loaded)
+        await self._faults.publish()
+
+    def _run_check(self, loaded: LoadedWeights) -> None:
+        self._watchdog = Watchdog(loaded.backend)
+        try:
+            self._check.run(loaded)
+        finally:
+            self._watchdog = None
+        self._faults.record(self._check, loaded.backend.info.device)
+
+    def _reject_if_faulty(self, is_suspect: bool = False) -> None:
+        reason = self._check.failure or self._weights.lost_process
+        if reason:
+            rejection = Loading(
+                f"the replica is faulty ({reason}); the batcher will resend the batch"
+            )
+            rejection.is_suspect = is_suspect
+            raise rejection
+
+    def _score_checked(
+        self, loaded: LoadedWeights, batch: EncodedBatch, is_suspect: bool
+    ) -> BatchResult:
+        """Score a batch, with a known-answer check before or after it if one is needed."""
+        if is_suspect or self._check.is_due:
+            self._run_check(loaded)
+        self._reject_if_faulty()
+        was_good = is_suspect and not self._check.is_due
+        try:
+            result = self._forward(loaded, batch)
+        except Exception:
+            self._check_after_batch(loaded, was_good)
+            raise
+        has_failed = any(isinstance(e, NotFinite | ScoringFailed) for e in result.errors.values())
+        if has_failed or self._check.is_due:
+            self._check_after_batch(loaded, was_good)
+        return replace(result, lacks_memory=has_failed and self._check.lacks_memory)
+
+    def _check_after_batch(self, loaded: LoadedWeights, was_good: bool) -> None:
+        """Raise if the replica is faulty. `was_good` means that it passed just before the batch."""
+        self._run_check(loaded)
+        if not self._check.failure:
+            return
+        if was_good:  # Unless this counts as an attempt, the batch breaks replicas forever.
+            raise RuntimeError(f"the batch broke its replica: afterwards, {self._check.failure}")
+        self._reject_if_faulty(is_suspect=True)
 
     def _forward(self, loaded: LoadedWeights, batch: EncodedBatch) -> BatchResult:
         started = time.monotonic()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from dataclasses import replace
 from enum import Enum, auto
@@ -96,6 +96,10 @@ class DownloadedModel(NamedTuple):
 class WeightManager:
     """Owns the weights of one replica.
 
+    Args:
+        check_answers: Runs the known-answer check after the weights have changed or moved. It also
+            runs before a change, which would otherwise turn any damage into the new answers.
+
     Attributes:
         state: The current state; `TRANSITIONS` lists its successors.
         loaded: The weights in device or host memory, if any.
@@ -110,6 +114,7 @@ class WeightManager:
         coordinator: ReplicaCoordinator,
         report_rejection: Callable[[bool], None],
         deployed_files: DeployedFiles | None = None,
+        check_answers: Callable[[LoadedWeights], Awaitable[None]] | None = None,
     ) -> None:
         self.state = WeightState.EMPTY
         self.loaded: LoadedWeights | None = None
@@ -121,6 +126,7 @@ class WeightManager:
         self._coordinator = coordinator
         self._report_rejection = report_rejection
         self._deployed_files = deployed_files
+        self._check_answers = check_answers
         self._transition = asyncio.Lock()
         self._sleep = Sleep()
         self._last_good: DownloadedModel | None = None
@@ -291,6 +297,7 @@ class WeightManager:
             async with self._device.acquire_exclusive():
                 self._set_state(WeightState.LOADING)
             try:
+                await self._check_loaded()
                 await self._load_or_restore(target)
             finally:
                 self._finish_transition()
@@ -321,6 +328,7 @@ class WeightManager:
         self.loaded = loaded = await self._device.run(self._build_checked, target, expected)
         if old_load_id is not None and isinstance(loaded.backend, SupportsCacheSizing):
             await self._device.run(loaded.backend.size_prefix_cache)  # The old weights are gone.
+        await self._check_loaded()
         announcement = self._coordinator.announce(loaded, old_load_id)
         if self._last_good is None and self.state is WeightState.LOADING:  # batchers may be down
             self._first_announcement = asyncio.create_task(announcement)
@@ -328,6 +336,10 @@ class WeightManager:
             await announcement
         await self._record_loaded(target)
         logger.info("Serving %s at revision %s.", target.engine.model, loaded.get_source().revision)
+
+    async def _check_loaded(self) -> None:
+        if self.loaded is not None and self._check_answers is not None:
+            await self._check_answers(self.loaded)
 
     async def _record_loaded(self, target: DownloadedModel) -> None:
         """Remember what to reload after a failed change, after sleep, or after a restart."""
@@ -441,6 +453,7 @@ class WeightManager:
         async with self._device.acquire_exclusive():
             self._set_state(WeightState.UPDATING)
             try:
+                await self._check_loaded()
                 await self._adopt_update(await self._device.run(loaded.apply, *update))
             finally:
                 self._finish_transition()
@@ -449,6 +462,7 @@ class WeightManager:
         assert self.loaded is not None
         old_load_id, self.loaded = self.loaded.load_id, updated
         if updated.load_id != old_load_id:
+            await self._check_loaded()
             await self._coordinator.announce(updated, old_load_id)
             logger.info("Serving %s at version %s.", *updated.backend.info.source())
 
@@ -502,6 +516,7 @@ class WeightManager:
             except DeviceLost as error:
                 logger.warning("The offloaded weights are lost and will be reloaded: %s", error)
                 self.loaded = None
+        await self._check_loaded()
         if self.loaded is None:
             await self._require_room()
         if (target := self._load_on_wake) is not None:

@@ -19,6 +19,7 @@ _BY_STATUS = {
     "in full, and deploy again.",
     "DELETING": "The service is shutting down. Start it again with `reward-cluster serve`.",
 }
+_MAX_FAULTS = 3
 _STARTING_STATES = ("STARTING", "RECOVERING", "UPDATING")
 
 
@@ -53,6 +54,7 @@ def _list_problems(now: Snapshot) -> Iterator[str]:
     for warning in now.reward_warnings:
         remedy = ". Its samples wait until it works again; check its server or code."
         yield warning.rstrip(".") + remedy if _is_outage(warning) else warning
+    yield from _describe_faulty(now)
     yield from now.full_disks
     models = filter(None, (*now.models, now.standby_model))
     for error in sorted({model.load_error for model in models if model.load_error}):
@@ -62,6 +64,14 @@ def _list_problems(now: Snapshot) -> Iterator[str]:
         )
     if now.recording and now.recording.error:
         yield now.recording.error
+
+
+def _describe_faulty(now: Snapshot) -> Iterator[str]:
+    for fault in now.faulty_replicas[-_MAX_FAULTS:]:
+        yield fault.describe()
+    if earlier := now.faulty_replicas[:-_MAX_FAULTS]:
+        count = format_count(len(earlier), "more replica")
+        yield f"{count} failed that check earlier; see `reward-cluster status --once --json`."
 
 
 def _describe_missing(now: Snapshot) -> Iterator[str]:

@@ -13,6 +13,7 @@ from pydantic_core import to_json, to_jsonable_python
 
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.load_tracker import QueueState
+from cluster.serving.faulty_replica import FaultyReplica
 from cluster.serving.runs.moments import RewardHealth
 from cluster.serving.runs.summary import AppUsage, RecordingStatus, RunSummary
 from cluster.serving.telemetry.metrics import Totals
@@ -102,6 +103,8 @@ class Snapshot:
         reward_warnings: Rewards that are being retried, and functions whose files were edited.
         has_samples: Whether samples are waiting for each rule, function, judge and model of
             another application.
+        faulty_replicas: The replicas that have failed the known-answer check in the last day, in
+            this application and in those whose models its rewards use. The oldest comes first.
     """
 
     app: str
@@ -129,6 +132,7 @@ class Snapshot:
     version: str = ""
     reward_warnings: tuple[str, ...] = ()
     has_samples: Mapping[str, bool] = field(default_factory=dict)
+    faulty_replicas: tuple[FaultyReplica, ...] = ()
 
     @property
     def epoch_s(self) -> float:

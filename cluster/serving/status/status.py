@@ -11,6 +11,7 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -20,12 +21,13 @@ from ray.serve.exceptions import RayServeException
 
 import cluster
 from cluster.config.judges import OWN_APP
-from cluster.errors import NotReady
+from cluster.errors import NotReady, RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving import wire
 from cluster.serving.autoscaling.decision import label_job
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.load_tracker import QueueState
+from cluster.serving.faulty_replica import FaultyReplica
 from cluster.serving.names import BATCHER, INGRESS, NAMESPACE, REPLICA, REWARDS
 from cluster.serving.old_actors import get_control_handler, has_wire_format
 from cluster.serving.progress import Stages
@@ -35,6 +37,7 @@ from cluster.serving.runs.moments import report
 from cluster.serving.runs.summary import AppUsage, RunsReport, RunSummary, pick_current
 from cluster.serving.runs.usage import combine_usage
 from cluster.serving.runs.views import get_current_health
+from cluster.serving.runtime.fault_record import FaultRecord
 from cluster.serving.runtime.probes import PROBE_TIMEOUT_S, call_all_replicas, find_full_disks
 from cluster.serving.runtime.ray_patches import get_unchecked_handle
 from cluster.serving.runtime.ray_private import get_http_proxy
@@ -175,6 +178,7 @@ async def read_status(
         version=min(_filter_by_type(str, versions), default=version),
         reward_warnings=(*reward_state.describe_outages(), *reward_state.describe_edits()),
         has_samples=_find_waiting_samples(stages),
+        faulty_replicas=await asyncio.to_thread(_read_faults, list(names)),
         **summary,
     )
 
@@ -186,6 +190,14 @@ async def read_samples(app: str, recording: str, first: int, last: int) -> bytes
         handle, "samples", recording, first, last, timeout_s=SAMPLES_TIMEOUT_S
     )
     return max(_filter_by_type(bytes, parts), key=len, default=b"")
+
+
+def _read_faults(apps: Sequence[str]) -> tuple[FaultyReplica, ...]:
+    faults: list[FaultyReplica] = []
+    for app in apps:
+        with suppress(RewardError, RayError):  # The application may have lost its model.
+            faults += FaultRecord(app).read()
+    return tuple(sorted(faults, key=lambda fault: fault.failed_at))
 
 
 async def _probe_nothing() -> list[Any]:

@@ -94,6 +94,12 @@ WEIGHTS_REFUSED = Metric(
     "reward_weights_refused",
     "1 while a replica serves its previous model because the newly deployed one failed to load.",
 )
+FAULTY_REPLICA = Metric(
+    "gauge",
+    "reward_faulty_replica",
+    "1 for an hour after a replica has failed the known-answer check.",
+    ("faulty_replica", "faulty_node", "faulty_gpu", "last_good_check"),
+)
 REWARD_MEAN = Metric("gauge", "reward_mean", f"Mean of the last {REWARD_WINDOW_SIZE} rewards.")
 REWARD_STD = Metric(
     "gauge", "reward_std", f"Standard deviation of the last {REWARD_WINDOW_SIZE} rewards."
@@ -121,6 +127,7 @@ ALL = (
     RETRIES,
     ASLEEP,
     WEIGHTS_REFUSED,
+    FAULTY_REPLICA,
     REWARD_MEAN,
     REWARD_STD,
     REWARD_QUANTILE,

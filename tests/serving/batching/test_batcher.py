@@ -20,6 +20,7 @@ from ray.serve.exceptions import DeploymentUnavailableError
 
 from cluster import ClusterConfig, Encoding, EngineConfig, RewardError
 from cluster.config import ReplicaConfig, SchedulerConfig
+from cluster.engine.memory_errors import make_memory_error
 from cluster.errors import InvalidInput, NotFinite, NotReady, Overloaded
 from cluster.serving import protocol
 from cluster.serving.batching import batcher, job_calls
@@ -48,6 +49,9 @@ class Service:
         self.raises = {}  # the exception that every batch raises, by replica or token id
         self.next_errors = []  # exceptions that the next batches raise
         self.errors = {}  # of single items, by id
+        self.errors_on = {}  # the error of every item, by replica
+        self.n_holds = 0
+        self.starved = set()  # replicas whose known-answer check lacks memory
         self.revision, self.load, self.computed_tokens = "r1", "first", 0
         self.batches, self.targets = [], []  # the ids and the replica of each batch
         self._access, self._deaths = defaultdict(ExclusiveAccess), defaultdict(asyncio.Event)
@@ -95,6 +99,7 @@ class Service:
         await self._wait_while_frozen("a")
 
     async def hold(self, only):
+        self.n_holds += 1
         return await self._access[only].hold()
 
     async def score_bytes(self, batch, hold=None, *, only):
@@ -107,7 +112,9 @@ class Service:
             await self._forward(only, ids)
         source = Source(f"m{adapter}", self.revision, "invariant")
         items = [self.errors.get(i, ItemResult(i + 100 * len(adapter), 0, 1, source)) for i in ids]
+        items = [self.errors_on.get(only, item) for item in items]
         result = BatchResult.from_items(items, self.load)
+        result = replace(result, lacks_memory=only in self.starved)
         return protocol.to_bytes(replace(result, wall_s=1, computed_tokens=self.computed_tokens))
 
     async def _forward(self, replica, ids):
@@ -579,3 +586,99 @@ async def test_the_load_report_has_each_jobs_burst_and_the_time_that_it_queued()
     stats = await service.batcher.record_autoscaling_stats()
     names = "age_s", "duration_s", "waited_s", "kept_up_s", "tokens", "pending_tokens"
     assert [stats[f"burst/{name}/ppo"] for name in names] == pytest.approx([25, 20, 10, 0, 32, 0])
+
+
+NO_MEMORY = make_memory_error(n_tokens=2, longest_scored=0)
+STEP = list(range(40))
+
+
+@pytest.mark.parametrize("error", [NotFinite("NaN"), NO_MEMORY])
+async def test_an_item_that_fails_on_one_replica_is_scored_on_another(error):
+    service = Service("abc")
+    service.takes_s["a"] = 0.01
+    service.errors_on = {"a": error}
+
+    assert await service.rewards(*STEP) == STEP
+
+    totals = await service.batcher.totals()
+    assert totals.items == len(STEP)
+    assert not any(totals.errors.values())
+
+
+async def test_items_find_the_only_replica_that_has_memory_even_if_it_is_slow():
+    service = Service("abcd")
+    service.starved = set("abc")
+    service.errors_on = dict.fromkeys("abc", NO_MEMORY)
+
+    assert await service.rewards(*STEP) == STEP
+
+
+@pytest.mark.parametrize("max_attempts", [1, 3])
+async def test_a_batch_does_not_return_to_a_replica_that_fails_fast(max_attempts):
+    service = Service("ab", budget=2, max_attempts=max_attempts)
+    service.raises = {"a": RuntimeError("cuDNN error")}
+
+    assert await service.rewards(*STEP) == STEP
+
+
+@pytest.mark.parametrize("error", [NotFinite("NaN"), NO_MEMORY])
+@pytest.mark.parametrize(("replicas", "n_attempts"), [("a", 1), ("abcd", 2)])
+async def test_an_item_that_fails_everywhere_keeps_its_error(error, replicas, n_attempts):
+    service = Service(replicas, takes_s=1)
+    service.errors = {1: error}
+
+    [found] = (await service.result(1)).to_items()
+
+    assert found.message == error.message
+    assert found.sample_fault == error.sample_fault
+    assert len(service.targets) == len(set(service.targets)) == n_attempts
+
+
+@pytest.mark.parametrize(
+    ("n_fitted", "starved", "is_blamed"),
+    [(1, "", True), (1, "a", True), (1, "ab", False), (2, "", False)],
+)
+async def test_a_lack_of_memory_is_blamed_only_on_evidence(n_fitted, starved, is_blamed):
+    service = Service("ab")
+    await service.rewards(0, n_tokens=n_fitted)
+    service.errors = {1: NO_MEMORY}
+    service.starved = set(starved)
+
+    [found] = (await service.result(1, n_tokens=2)).to_items()
+
+    assert found.sample_fault == is_blamed
+
+
+async def test_a_failed_item_does_not_wait_for_a_replica_that_is_loading():
+    service = Service("ab")
+    service.errors = {1: NotFinite("NaN")}
+    service.raises = {"b": protocol.Loading()}
+
+    assert await service.rewards(1) == ["not_finite"]
+
+
+async def test_no_cached_or_late_result_of_a_faulty_replica_is_served(service):
+    await service.rewards(1)
+    in_flight = create_task(service.rewards(2))
+    await sleep(1)
+
+    await service.batcher.exclude_replica("a")
+    repeated = create_task(service.rewards(1))
+    await sleep(100)
+    assert not in_flight.done()
+    assert not repeated.done()
+
+    service.takes_s["b"] = 1
+    assert await gather(repeated, in_flight) == [[1], [2]]
+    assert service.targets == ["a", "a", "b", "b"]
+
+
+async def test_a_batch_after_which_a_replica_is_faulty_runs_alone_and_loses_no_attempt():
+    service = Service(max_attempts=1)
+    rejection = protocol.Loading()
+    rejection.is_suspect = True
+    n_faulty = 5
+    service.next_errors = [rejection] * n_faulty
+
+    assert await service.rewards(1) == [1]
+    assert service.n_holds == n_faulty
