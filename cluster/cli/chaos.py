@@ -48,7 +48,8 @@ def chaos(
 ) -> None:
     """Start a test service, inject random faults, and check every reward.
 
-    The command starts a new Ray cluster and kills, freezes and overloads its processes. Meanwhile
+    The command starts a new Ray cluster and kills, freezes and overloads its processes. It also
+    damages the weights of replicas, which the service must then report as faulty. Meanwhile
     the service changes its weights, sleeps and scales to zero. Every scoring call must finish, and
     every component of every reward must be bitwise equal to the value computed offline. All rewards
     in one non-streaming response must come from the same model revision. A configured fallback

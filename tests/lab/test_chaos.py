@@ -14,9 +14,8 @@ from cluster.lab.chaos.processes import GROWTH_MIB, MIN_SAMPLES, MemoryMonitor
 from cluster.types import Component
 
 
-@pytest.mark.ray
-def test_five_faults_cause_no_lost_or_wrong_reward(tmp_path):
-    """Run a seed that kills an Ingress, a replica and a sleeping batcher, and changes weights.
+def run_chaos(tmp_path, n_faults, seed):
+    """Run the command, require that it finds no violation, and return its output.
 
     The command finds processes among its descendants, so it needs a separate fork server.
     """
@@ -24,13 +23,29 @@ def test_five_faults_cause_no_lost_or_wrong_reward(tmp_path):
         env = own_environment(tmp_path) | {"FORK_SERVERS": servers}
         program = [sys.executable, "-m", "cluster"]
         done = run(
-            ["chaos", "--minutes=0.15", "--min-faults=5", "--seed=14645"], env, program=program
+            ["chaos", "--minutes=0.15", f"--min-faults={n_faults}", f"--seed={seed}"], env, program=program
         )
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     assert "0 violations" in done.stdout
+    return done.stdout
+
+
+@pytest.mark.ray
+def test_five_faults_cause_no_lost_or_wrong_reward(tmp_path):
+    """Run a seed that kills an Ingress, a replica and a sleeping batcher, and changes weights."""
+    output = run_chaos(tmp_path, n_faults=5, seed=101785)
+
     kills = "kill Ingress", "asleep: kill Batcher", "zero: kill Batcher"
     for fault in (*kills, "rolling update", "weight update"):
-        assert fault in done.stdout
+        assert fault in output
+
+
+@pytest.mark.ray
+def test_damaged_replicas_cause_no_lost_or_wrong_reward(tmp_path):
+    output = run_chaos(tmp_path, n_faults=2, seed=66)
+
+    assert "NaN in Replica" in output
+    assert "damage sleeping Replica" in output
 
 
 def score(reward, revision="r1"):

@@ -22,6 +22,7 @@ from ray.serve.schema import ServeDeploySchema
 from cluster.errors import NotReady
 from cluster.lab.chaos.checkpoints import HAS_PEFT, Checkpoint, create_checkpoint, score_offline
 from cluster.lab.chaos.composite import configure_rewards
+from cluster.lab.chaos.damage import find_replicas
 from cluster.lab.chaos.ledger import ExpectedRewards, ServedRevision
 from cluster.serving.client.ray_client import RewardService
 from cluster.serving.deployment.deploy import deploy, wait_until_running, with_key_digests
@@ -153,6 +154,21 @@ class ChaosApps:
         self.traffic.clear()
         return self._wait_for_revision()
 
+    def wait_for_replicas(self) -> bool:
+        """Return whether, within the time limit, no replica is starting or stopping."""
+
+        def are_settled() -> bool:
+            n_serving = len(self.list_revisions(TARGET_APP))
+            return n_serving == len(find_replicas(TARGET_APP)) == N_REPLICAS
+
+        return _wait_until(are_settled)
+
+    def wait_for_fault(self, replica_id: str) -> bool:
+        """Return whether `status` reports that replica as faulty within the time limit."""
+        return _wait_until(
+            lambda: any(each.replica == replica_id for each in snapshot(TARGET_APP).faulty_replicas)
+        )
+
     def _require_model(self) -> None:
         if not self.list_revisions(TARGET_APP):
             raise NotReady(
@@ -179,11 +195,8 @@ class ChaosApps:
             model = snapshot(TARGET_APP).standby_model
             return model is not None and model.revision == revision
 
-        end = time.monotonic() + OPERATION_TIMEOUT_S
-        while not is_served():
-            if time.monotonic() > end:
-                return False
-            time.sleep(0.3)
+        if not _wait_until(is_served):
+            return False
         self._epoch += 1
         self._stable_revision = ServedRevision(self._epoch, revision)
         return True
@@ -259,6 +272,15 @@ def _make_app_config(
         "autoscaling_policy": {"policy_function": POLICY_IMPORT_PATH},
         "logging_config": {"enable_access_log": False},
     }
+
+
+def _wait_until(condition: Callable[[], bool]) -> bool:
+    end = time.monotonic() + OPERATION_TIMEOUT_S
+    while not condition():
+        if time.monotonic() > end:
+            return False
+        time.sleep(0.3)
+    return True
 
 
 def _retry(call: Callable[[], None]) -> None:

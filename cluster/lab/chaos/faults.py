@@ -1,4 +1,4 @@
-"""The faults of a chaos run: dead and frozen processes, new weights, sleep, scaling, overload.
+"""The faults of a chaos run: dead, frozen and damaged processes, updates, sleep, scaling, load.
 
 A run has two Serve apps (see `apps`). The faults hit the app under test, and the processes that it
 shares with the other app: the client actors, Serve's proxy and Serve's controller.
@@ -6,15 +6,20 @@ shares with the other app: the client actors, Serve's proxy and Serve's controll
 
 from __future__ import annotations
 
+import math
 import random
 import signal
 import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+
+import ray
 
 from cluster.lab.chaos.apps import TARGET_APP, ChaosApps
 from cluster.lab.chaos.callers import ChaosClient
+from cluster.lab.chaos.damage import damage_replica, find_replicas, scale_weight
 from cluster.lab.chaos.ledger import Ledger
 from cluster.lab.chaos.processes import find_pids, send_signal
 
@@ -31,6 +36,8 @@ KINDS = (
     "rolling update",
     "flood",
     "kill Worker",
+    "NaN in Replica",
+    "damage sleeping Replica",
     *["weight update"] * 4,
     "weight update and kill Replica",
     "asleep: weight update",
@@ -97,6 +104,10 @@ class FaultInjector:
             return injected
         if kind == "rolling update":
             return self._run_rolling_update()
+        if kind == "NaN in Replica":
+            return self._damage_replica(math.nan, is_asleep=False)
+        if kind == "damage sleeping Replica":
+            return self._damage_replica(-1.0, is_asleep=True)
         if kind == "flood":
             self._floods.append(threading.Thread(target=self._client.flood))
             self._floods[-1].start()
@@ -127,6 +138,19 @@ class FaultInjector:
     def _scale_to_zero(self) -> None:
         if not self._apps.scale_to_zero():
             self._ledger.record_violation("an idle app did not reach zero replicas in time")
+
+    def _damage_replica(self, factor: float, is_asleep: bool) -> bool:
+        """Multiply a weight of one replica by `factor`, and wait until the service finds that."""
+        if not self._apps.wait_for_replicas():
+            return False
+        replica_id, actor = self._rng.choice(sorted(find_replicas(TARGET_APP).items()))
+        with self._apps.asleep(1) if is_asleep else nullcontext():
+            if not damage_replica(actor, scale_weight, factor):
+                return False
+        if not self._apps.wait_for_fault(replica_id):
+            self._ledger.record_violation("a replica with damaged weights was not found in time")
+        ray.kill(actor)  # A long run would otherwise spend most of its time in the backoff.
+        return True
 
     def _freeze(self, victim: int) -> bool:
         if not send_signal(victim, signal.SIGSTOP):
