@@ -23,7 +23,9 @@ def run_chaos(tmp_path, n_faults, seed):
         env = own_environment(tmp_path) | {"FORK_SERVERS": servers}
         program = [sys.executable, "-m", "cluster"]
         done = run(
-            ["chaos", "--minutes=0.15", f"--min-faults={n_faults}", f"--seed={seed}"], env, program=program
+            ["chaos", "--minutes=0.15", f"--min-faults={n_faults}", f"--seed={seed}"],
+            env,
+            program=program,
         )
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     assert "0 violations" in done.stdout
