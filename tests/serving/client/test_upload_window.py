@@ -218,9 +218,10 @@ async def test_waiting_calls_do_not_each_wait_for_an_outage_anew(network):
     assert all("no route to host" in error.message for error in errors)
 
 
-async def test_a_service_without_polling_gets_concurrent_calls_together(network):
+@pytest.mark.parametrize("scoring_s", [1, 15])
+async def test_a_service_without_polling_gets_concurrent_calls_together(network, scoring_s):
     network.serve(polls=False)
-    network.scoring_s = 15
+    network.scoring_s = scoring_s
 
     await score_step(megabytes=20)
 

@@ -369,7 +369,7 @@ class ScoreCall:
         if len(results) != len(indices):
             self._handle_rejection(response, error)
             return
-        self._pacing.note_results()
+        self._pacing.note_results(any(isinstance(each, Score) for each in results))
         if self._resends_failed_items(results, body, response):
             return
         if any(map(_has_unknown_key, results)) and self._queue.drop_new_keys():

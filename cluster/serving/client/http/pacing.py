@@ -12,7 +12,7 @@ from cluster.serving.progress import StallTimer
 TOKEN_WAIT_S = 0.001
 """The wait with which a request asks for its token at once. A wait of 0 means a cancellation."""
 PROMPT_S = 2.0
-"""A token is useless if results come after this time without it, or if it is lost sooner."""
+"""A token that is lost within this time has not reached the service that gave it."""
 SLOW_UPLOAD_S = 20.0
 """If an upload fails after this time, the link may be the cause."""
 MIN_BYTES_PER_S = 32 * 2**10
@@ -107,10 +107,10 @@ class Pacing:
             self._window.suspend_tokens()
         self.leave()
 
-    def note_results(self) -> None:
-        # The service is from before 0.4.0, or a gateway removes the headers.
-        is_late = time.monotonic() - self._started_at > PROMPT_S
-        if self.asks_for_token and is_late and not self._window.has_seen_token:
+    def note_results(self, has_scores: bool) -> None:
+        # Scoring outlasts `TOKEN_WAIT_S`, so the service is from before 0.4.0, or a gateway has
+        # removed the headers.
+        if self.asks_for_token and has_scores and not self._window.has_seen_token:
             self._window.suspend_tokens()
         if self._upload:
             self._window.accept(self._upload)
