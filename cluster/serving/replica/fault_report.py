@@ -37,6 +37,7 @@ class FaultReporter:
         self._fault: FaultyReplica | None = None
         self._is_published = False
         self._replace_at = math.inf
+        self._has_given_up = False
         self._publishing = CachedCall(self._publish, 0.0)
 
     def record(self, check: AnswerCheck, device: str) -> None:
@@ -59,12 +60,20 @@ class FaultReporter:
         if self._fault is not None:
             await self._publishing.get()
 
+    def give_up_if_faulty(self) -> None:
+        """End the backoff of a faulty replica, because it holds up a sleep, wake or update."""
+        self._has_given_up = self._fault is not None
+
+    def raise_if_given_up(self) -> None:
+        if self._fault is not None and self._has_given_up:
+            raise RuntimeError(self._fault.describe())
+
     def check_health(self) -> None:
-        """Raise if the replica is faulty and its backoff has passed."""
+        """Raise if the replica is faulty and its backoff has ended."""
         if self._fault is None:
             return
         self._publishing.start()
-        if time.monotonic() >= self._replace_at:
+        if self._has_given_up or time.monotonic() >= self._replace_at:
             raise RuntimeError(self._fault.describe())
 
     async def _publish(self) -> None:

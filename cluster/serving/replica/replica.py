@@ -115,7 +115,7 @@ class Replica:
             files,
             self._check_answers,
         )
-        self._synchronizing = CachedCall(self._weights.synchronize, 0.0)
+        self._synchronizing = CachedCall(self._synchronize, 0.0)
         self._recording = CachedCall(self._record_served, 0.0)
         self._user_config: Mapping[str, Any] | None = None
         self._may_have_missed_calls = False
@@ -284,6 +284,18 @@ class Replica:
             await asyncio.to_thread(
                 record, weights.loaded, weights.describe(), self._version, config
             )
+
+    async def _synchronize(self) -> ReplicaSyncState:
+        """A faulty replica that fails at this raises from then on, so callers wait for its end."""
+        try:
+            state = await self._weights.synchronize()
+        except Exception:
+            self._faults.give_up_if_faulty()
+            raise
+        if state.problem:
+            self._faults.give_up_if_faulty()
+        self._faults.raise_if_given_up()
+        return state
 
     async def _synchronize_once(self) -> None:
         """Catch up on `sleep` and `update_weights` before the first batch after `reconfigure`.

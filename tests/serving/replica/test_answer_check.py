@@ -6,6 +6,7 @@ import itertools
 import math
 import socket
 import time
+from contextlib import suppress
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -20,7 +21,7 @@ from cluster.engine.engine import Engine
 from cluster.errors import NotFinite
 from cluster.lab.chaos.damage import scale_weight
 from cluster.serving.protocol import Loading
-from cluster.serving.replica import answer_check
+from cluster.serving.replica import answer_check, fault_report
 from cluster.serving.replica.coordinator import ReplicaCoordinator
 
 SAMPLES = unrelated(20, 30)
@@ -277,6 +278,24 @@ async def test_repeated_replacements_on_a_device_back_off(make, monkeypatch, n_e
 
     await asyncio.sleep(2)
     await assert_faulty(lone, "was off by")
+
+
+@pytest.mark.parametrize("method", ["sleep", "wake", "load_weights"])
+async def test_a_faulty_replica_that_cannot_follow_is_replaced_at_once(lone, monkeypatch, method):
+    monkeypatch.setattr(fault_report, "_compute_backoff_s", Mock(return_value=240))
+    scale_weight(lone.engine, -1)
+    await lone.nap()
+    setattr(lone.engine, method, Mock(side_effect=CUDNN_ERROR))
+
+    with suppress(RuntimeError):
+        await lone.nap()
+        await lone.update({}, "v2")
+
+    # Any response would fail the trainer's call, or confirm a sleep that has freed no memory.
+    with pytest.raises(RuntimeError, match="was off by"):
+        await lone.replica.follow()
+    with pytest.raises(RuntimeError, match="was off by"):
+        await lone.replica.check_health()
 
 
 @pytest.mark.thorough
