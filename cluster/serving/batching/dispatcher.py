@@ -105,6 +105,7 @@ class Dispatcher:
         self._retries = RetryQueue(max_attempts)
         self._poison = PoisonCache()
         self._item_failures = ItemFailures()
+        self._lacks_memory: dict[str, bool] = {}  # by replica, in its latest batch
         self._has_work = asyncio.Event()
         self._awake = asyncio.Event()
         self._awake.set()
@@ -194,12 +195,20 @@ class Dispatcher:
 
     def _take_retry(self, least_loaded: str) -> tuple[str, DispatchUnit] | None:
         loads = self.pool.get_loads()
-        serving = self.pool.list_serving()
         by_load = sorted(self.pool.list_available(), key=loads.__getitem__)
         for replica_id in (least_loaded, *by_load):
-            if unit := self._retries.pop_for(replica_id, serving):
+            if unit := self._retries.pop_for(replica_id, self._list_alternatives(replica_id)):
                 return replica_id, unit
         return None
+
+    def _list_alternatives(self, replica_id: str) -> set[str]:
+        """Return the replicas that are worth a wait for a batch that has failed on this one.
+
+        One with an overdue batch may hang, so it counts only if this one can score nothing.
+        """
+        if self._lacks_memory.get(replica_id):
+            return self.pool.list_serving() - {replica_id}
+        return self.pool.get_loads().keys() - {replica_id}
 
     def _reject_if_poison(self, sequence: QueuedSequence) -> bool:
         error = self._poison.get_error(sequence.key, time.monotonic())
@@ -284,6 +293,7 @@ class Dispatcher:
     def _settle_results(self, replica_id: str, unit: DispatchUnit, result: BatchResult) -> None:
         """Deliver a batch's results, except for the errors that another replica may not have."""
         now = time.monotonic()
+        self._lacks_memory[replica_id] = result.lacks_memory
         items = result.to_items()
         for sequence, item in zip(unit.sequences, items, strict=True):
             if isinstance(item, ItemResult):
@@ -320,9 +330,7 @@ class Dispatcher:
         """Return whether a batch that has just failed has an untried replica to go to."""
         if replica_id in unit.failed_on:  # It came back here because no other replica took it.
             return False
-        return self.pool.refresh() and bool(
-            self.pool.list_serving() - unit.failed_on - {replica_id}
-        )
+        return self.pool.refresh() and bool(self._list_alternatives(replica_id) - unit.failed_on)
 
     def _handle_failure(
         self,

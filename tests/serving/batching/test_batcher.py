@@ -657,6 +657,18 @@ async def test_a_failed_item_does_not_wait_for_a_replica_that_is_loading():
     assert await service.rewards(1) == ["not_finite"]
 
 
+async def test_a_retry_does_not_wait_for_a_replica_that_hangs():
+    service = Service("ab", takes_s=1)
+    await service.rewards(100)
+    service.takes_s["b"] = 300
+    await service.rewards(*STEP)
+    service.next_errors = [RuntimeError("transient")]
+    service.errors = {102: NotFinite("NaN")}
+
+    assert await service.rewards(101, deadline_s=30) == [101]
+    assert await service.rewards(102, deadline_s=30) == ["not_finite"]
+
+
 async def test_no_cached_or_late_result_of_a_faulty_replica_is_served(service):
     await service.rewards(1)
     in_flight = create_task(service.rewards(2))
