@@ -252,7 +252,8 @@ class MovedModules(MetaPathFinder, Loader):
         return spec
 
     def exec_module(self, module: ModuleType) -> None:
-        old, new = module.__name__, self._new_path(module.__name__)
+        old = module.__name__
+        new = self._new_path(module.__name__)
         assert new is not None
         warnings.warn(
             f"{old} is now {new}; update your import to the new module path",

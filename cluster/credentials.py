@@ -29,7 +29,8 @@ class Secret(str):
 
     def __new__(cls, public: str, credential: str) -> Self:
         secret = super().__new__(cls, public + REDACTED)
-        secret._public, secret._credential = public, credential
+        secret._public = public
+        secret._credential = credential
         return secret
 
     def __reduce__(self) -> tuple[Any, ...]:

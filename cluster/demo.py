@@ -120,7 +120,8 @@ def read_demo_groups(source: Path) -> Iterator[DemoGroup]:
 
 
 def _parse_group(row: Mapping[str, Any]) -> DemoGroup:
-    prompt, responses = check_messages(parse_prompt(row)), list(parse_responses(row).values())
+    prompt = check_messages(parse_prompt(row))
+    responses = list(parse_responses(row).values())
     if not all(isinstance(each, str) for each in responses):
         raise InvalidInput("`responses` must be a list of strings")
     return DemoGroup(prompt, responses, _parse_expected(row, len(responses)))

@@ -97,7 +97,8 @@ class RewardError(Exception):
         return self
 
     def _copy_details(self, other: RewardError) -> Self:
-        self.sample_fault, self.unrouted = other.sample_fault, other.unrouted
+        self.sample_fault = other.sample_fault
+        self.unrouted = other.unrouted
         if other.limit_was_met:
             self.limit_was_met = True
         return self.made_of(other.components)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from importlib.metadata import PackageNotFoundError, version
 
-SERVICE, CLIENT = "reward-cluster", "reward-cluster-client"
+SERVICE = "reward-cluster"
+CLIENT = "reward-cluster-client"
 INSTALL_SERVICE_HINT = (
     "install it in an environment of its own, with `pip install .` in a clone of reward-cluster, "
     "and use that environment's `bin/reward-cluster`"

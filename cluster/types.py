@@ -119,7 +119,8 @@ _set_state_methods: dict[type[Any], Any] = {}
 def _new_with_state_methods(cls: Any, /, *_: Any, **__: Any) -> Any:
     """Put the methods back before the first instance of `cls` is created or unpickled."""
     if set_state := _set_state_methods.get(cls):
-        cls.__getstate__, cls.__setstate__ = _get_state, set_state
+        cls.__getstate__ = _get_state
+        cls.__setstate__ = set_state
         _set_state_methods.pop(cls, None)
     return object.__new__(cls)
 
@@ -149,9 +150,11 @@ def _get_state(self: Any) -> list[Any]:
 
 def restore_state(self: Any, state: Any) -> None:
     """Unpickle a dataclass from `state`, which any release of this package may have written."""
-    names, set_field = _names_entry(self.__class__)[_NAMES_KEY], object.__setattr__
+    names = _names_entry(self.__class__)[_NAMES_KEY]
+    set_field = object.__setattr__
     if isinstance(state, tuple):  # The default state of a mutable dataclass: (None, values).
-        stored_names, state = tuple(state[1]), state[1].values()
+        stored_names = tuple(state[1])
+        state = state[1].values()
     elif type(state[-1]) is dict and _NAMES_KEY in state[-1]:
         stored_names = state[-1][_NAMES_KEY]
     else:

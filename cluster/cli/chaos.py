@@ -67,7 +67,8 @@ def chaos(
 
 
 def _print_outcome(outcome: Outcome, console: Console) -> None:
-    ledger, memory = outcome.ledger, outcome.memory
+    ledger = outcome.ledger
+    memory = outcome.memory
     console.print(
         table(
             None,

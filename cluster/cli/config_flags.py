@@ -100,7 +100,8 @@ def setting_options(
         skip: Keys that get no flag.
         short: Flag aliases by key, such as `--steps` for `ppo.steps`.
     """
-    aliases, skipped = short or {}, set(skip)
+    aliases = short or {}
+    skipped = set(skip)
     fields = [f for f in config_fields(cls) if f.key not in skipped and not _is_plain_section(f)]
     unknown = {*aliases, *skipped} - {field.key for field in config_fields(cls)}
     assert not unknown, f"{cls.__name__} has no settings named {unknown}"

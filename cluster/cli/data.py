@@ -265,7 +265,8 @@ def annotate(
     from cluster.data.transforms import parse_step
     from cluster.offline.annotate import LoneRowsWarning, annotate_file
 
-    log, n_rows = out.with_name(f"{out.name}.log"), count_rows(source)
+    log = out.with_name(f"{out.name}.log")
+    n_rows = count_rows(source)
     say = logged(partial(echo, err=True), log)
     if out.is_file() and not out.with_name(f"{out.name}.parts").exists():
         say(f"{out} already exists; all rows will be scored again to replace it")

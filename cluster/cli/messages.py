@@ -43,8 +43,10 @@ class _StderrHandler(logging.Handler):
 @contextmanager
 def print_loading_progress() -> Iterator[None]:
     """Print the engine's download and loading progress on stderr while the block runs."""
-    logger, handler = logging.getLogger(PROGRESS_LOGGER), _StderrHandler()
-    level, propagate = logger.level, logger.propagate
+    logger = logging.getLogger(PROGRESS_LOGGER)
+    handler = _StderrHandler()
+    level = logger.level
+    propagate = logger.propagate
     logger.setLevel(logging.INFO)
     logger.propagate = False
     logger.addHandler(handler)

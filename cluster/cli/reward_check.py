@@ -31,7 +31,8 @@ def check_rewards(schema: ServeDeploySchema, is_local: bool) -> list[str]:
     Raises:
         ConfigError: The service would refuse a reward. The message lists every such reward.
     """
-    problems, unchecked = list[str](), list[str]()
+    problems = list[str]()
+    unchecked = list[str]()
     for app, config in iter_reward_apps(schema):
         rewards = {name: each for name, each in config.rewards.items() if _needs_loading(each)}
         environment = _get_runtime_env(app)
@@ -91,7 +92,8 @@ def _get_runtime_env(app: ServeApplicationSchema) -> dict[str, Any]:
 
 @contextmanager
 def _set_variables(variables: Mapping[str, str]) -> Iterator[None]:
-    environment, path = dict(os.environ), list(sys.path)
+    environment = dict(os.environ)
+    path = list(sys.path)
     os.environ.update({name: os.path.expandvars(value) for name, value in variables.items()})
     if "PYTHONPATH" in variables:
         sys.path[:0] = filter(None, os.environ["PYTHONPATH"].split(os.pathsep))

@@ -75,7 +75,8 @@ def run(
     """
     from cluster.serving.jobs.processes import FAILED, Command, exec_beside
 
-    service, words = ServiceOptions(**options), ctx.meta[WORDS]
+    service = ServiceOptions(**options)
+    words = ctx.meta[WORDS]
     _check_command(words)
     if address.startswith("ray://"):
         raise click.UsageError("`run` must run on a node of the cluster; use `ray job submit`")

@@ -111,9 +111,13 @@ class ServiceOptions:
             raise click.UsageError("--local serves on the CPU; omit it or --shared-gpus")
         if shared_gpus == ALL_GPUS and num_replicas:
             raise click.UsageError("--shared-gpus all counts the replicas; omit --num-replicas")
-        self._file, self._model, self._revision = file, model, revision
-        self._is_local, self._num_replicas = local, num_replicas
-        self.settings, self.path = settings, file
+        self._file = file
+        self._model = model
+        self._revision = revision
+        self._is_local = local
+        self._num_replicas = num_replicas
+        self.settings = settings
+        self.path = file
 
     def __str__(self) -> str:
         return str(self._model or self._file or "the built-in model")
@@ -128,8 +132,11 @@ class ServiceOptions:
         """Return the validated config, and print its warnings. See `load_config_file`."""
         from cluster.serving.deployment import serve_config
 
-        file, model, settings = self._file, self._model, self.settings
-        gpus, device = settings["replica__shared_gpus"], settings["engine__device"]
+        file = self._file
+        model = self._model
+        settings = self.settings
+        gpus = settings["replica__shared_gpus"]
+        device = settings["engine__device"]
         on_gpu = not (file or self._is_local) and (bool(gpus) or _selects_gpu(device))
         self.path = file or (packaged("serve.yaml") if on_gpu else serve_config.LOCAL)
         checkpoint = {} if model is None else {"revision": None, **split_revision(model)}

@@ -110,7 +110,8 @@ def _apply_renames(
 
     `problems` are pydantic's validation errors, which report the deprecated keys as unknown.
     """
-    updated, changed = copy.deepcopy(dict(values)), False
+    updated = copy.deepcopy(dict(values))
+    changed = False
     for problem in problems:
         *path, old = problem["loc"] or ("",)
         new = getattr(_find_section(cls, path), "renamed", {}).get(old)

@@ -50,7 +50,8 @@ class Admission:
     """
 
     def __init__(self, per_turn: bool = False) -> None:
-        self._per_turn, self.limits = per_turn, LimitChecker()
+        self._per_turn = per_turn
+        self.limits = LimitChecker()
         self._measured: dict[tuple[int, object], tuple[Any, Any]] = {}
         self._images = ImageTable()
         self.n_values = self.n_chars = 0
@@ -134,7 +135,8 @@ def _measure(value: Any) -> Size:
     n_values = n_chars = 0
     level = [value]
     while level:
-        parents, level = level, []
+        parents = level
+        level = []
         for one in parents:
             if isinstance(one, str):
                 n_chars += len(one)

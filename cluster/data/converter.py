@@ -37,7 +37,8 @@ class Converter(TextReader):
             return reading
         finally:
             if sample.form != "ids":  # They are checked against each reader's vocabulary.
-                sample.reading, sample.read_by = reading, self
+                sample.reading = reading
+                sample.read_by = self
 
     def _read(self, sample: Sample, reader: Reader) -> Reading:
         if sample.form != "pair":

@@ -14,7 +14,8 @@ _ROLE_LINE = re.compile(
 _LLAMA_ROLE_LINE = re.compile(rf"{_ROLE_LINE.pattern}|(?<! )(user|assistant|ipython)\n\n")
 """Also matches a role directly after a word, which could be the end of that word."""
 _ROLE_NAMES = {"model": "assistant", "ipython": "tool"}
-_RESULT_START, _RESULT_END = "<tool_response>", "</tool_response>"
+_RESULT_START = "<tool_response>"
+_RESULT_END = "</tool_response>"
 _BETWEEN_RESULTS = re.compile(rf"{_RESULT_END}\s*{_RESULT_START}")
 _TAGGED_REPLY = re.compile(rf"\n?user\n(?={_RESULT_START})|(?<={_RESULT_END})\nassistant\n")
 _REPLY_REMAINS = re.compile(
@@ -56,7 +57,8 @@ def _split(text: str, role_line: re.Pattern[str]) -> list[Message]:
     if role is None or text[: role.start()].strip():
         return []
     while role is not None:
-        name, start = "".join(role.groups("")), role.end()
+        name = "".join(role.groups(""))
+        start = role.end()
         following = role_line.search(text, _skip_results(text, start) if name == "user" else start)
         content = text[start : following.start() if following else len(text)]
         turns.append(Message(role=_ROLE_NAMES.get(name, name), content=content))

@@ -178,7 +178,8 @@ def _describe(conversations: Sequence[Any], ids: Sequence[GroupId | None]) -> li
             return _Member(index, index, is_valid=False)
         if not reading.messages:
             return _Member(index, _UNKNOWN)
-        chat, messages = reading.chat, reading.messages
+        chat = reading.chat
+        messages = reading.messages
         options = (chat.tools, chat.template_kwargs) if isinstance(chat, ChatWithTools) else ()
         # Responses to one prompt share its objects, which are serialized only for the first.
         key = tuple(id(part) for part in (*messages[:-1], *options) if part)

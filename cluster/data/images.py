@@ -235,11 +235,13 @@ def _encode_pixels(image: Any, share: int, is_file: bool = False) -> str:
             with suppress(Exception):  # Damaged metadata leaves the pixels usable.
                 image = ImageOps.exif_transpose(image)
         if (key := (_compute_digest(image), share)) not in _cache:
-            kind, file = "png", io.BytesIO()
+            kind = "png"
+            file = io.BytesIO()
             is_supported = image.mode in ("1", "L", "LA", "P", "RGB", "RGBA")
             (image if is_supported else _to_rgb(image)).save(file, kind, compress_level=3)
             if not _fits(file.getvalue(), share):
-                kind, file = "jpeg", io.BytesIO()
+                kind = "jpeg"
+                file = io.BytesIO()
                 _to_rgb(image).save(file, kind, quality=90)
             uri = _to_uri(kind, file.getvalue())
             check_image_limits(1, len(uri))

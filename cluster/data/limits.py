@@ -178,7 +178,9 @@ def reject_over_limits(
 
     `fields` is empty, or has a mapping for each conversation.
     """
-    checker, checked, rows = LimitChecker(), list(conversations), list(fields)
+    checker = LimitChecker()
+    checked = list(conversations)
+    rows = list(fields)
     for i, conversation in enumerate(conversations):
         error = checker.find_fields_error(rows[i] if rows else None)
         if error := error or checker.find_error(Sample.of(conversation)):

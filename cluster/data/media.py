@@ -125,7 +125,8 @@ def copy_media(source: Sequence[Any], target: Sequence[Any]) -> list[Any]:
 
     If the turns do not correspond, the first user message gets all of it.
     """
-    copied, offset = list(target), len(target) - len(source)
+    copied = list(target)
+    offset = len(target) - len(source)
     is_aligned = offset >= 0 and [m["role"] for m in target[offset:]] == [m["role"] for m in source]
     first = next((i for i, message in enumerate(target) if message["role"] == "user"), 0)
     for i, message in enumerate(source):

@@ -73,7 +73,9 @@ class ReplyReader:
     def wrap(self, text: str) -> Match:
         """Match `text` as one tool result, without the markup at its two ends."""
         opening = self._opening.match(text, self._find_opening(text))
-        start, stop, end = opening.end() if opening else 0, len(text), len(text)
+        start = opening.end() if opening else 0
+        stop = len(text)
+        end = len(text)
         closings = list(self._closing.finditer(text, start)) if opening else []
         if closings and has_only_tags(text[closings[-1].end() :]):
             stop, end = closings[-1].span()
@@ -101,9 +103,11 @@ def has_only_tags(text: str) -> bool:
 def _remove_quotes(edge: Edge) -> Edge:
     source, text, target = edge
     if source == _RESULT + ESCAPED:
-        source, text = _RESULT, text.removeprefix('"')
+        source = _RESULT
+        text = text.removeprefix('"')
     if target == _RESULT + ESCAPED:
-        text, target = text.removesuffix('"'), _RESULT
+        text = text.removesuffix('"')
+        target = _RESULT
     return Edge(source, text, target)
 
 

@@ -55,7 +55,9 @@ def split_reasoning(text: str) -> ReasoningSplit:
     """
     reasoning: list[str] = []
     answer: list[str] = []
-    position, expected, prefill = 0, "", ""
+    position = 0
+    expected = ""
+    prefill = ""
     found = [(_TAGS[(match.lastindex or 0) - 1], *match.span()) for match in _TAG.finditer(text)]
     last_starts = {tag: start for tag, start, _ in found}
     for tag, start, end in found:
@@ -67,10 +69,12 @@ def split_reasoning(text: str) -> ReasoningSplit:
         if tag == expected or (not position and tag in _OPENING_TAGS):
             prefill = prefill if expected else _OPENING_TAGS[tag]
             reasoning.append(text[position:start].strip())
-            position, expected = end, ""
+            position = end
+            expected = ""
         elif not expected and tag in _CLOSING_TAGS:
             answer.append(text[position:start])
-            position, expected = end, _CLOSING_TAGS[tag]
+            position = end
+            expected = _CLOSING_TAGS[tag]
     if not position:
         return ReasoningSplit(None, text)
     if expected:
@@ -190,7 +194,8 @@ def build_response(
     if chat[-1]["role"] != "assistant":
         return Response(chat, "", fields or {}, tools=tools, is_missing=True)
     *messages, last = chat
-    reasoning, calls = last.get("reasoning_content", ""), last.get("tool_calls", ())
+    reasoning = last.get("reasoning_content", "")
+    calls = last.get("tool_calls", ())
     return Response(messages, last["content"], fields or {}, reasoning, calls, tools)
 
 

@@ -95,7 +95,8 @@ def unpack_row(row: Mapping[str, Any], with_response: bool = True) -> Mapping[st
     Raises:
         InvalidInput: The request has no input, or the response has no output.
     """
-    request, response = row.get(REQUEST_COLUMN), row.get("response")
+    request = row.get(REQUEST_COLUMN)
+    response = row.get("response")
     has_output = isinstance(response, Mapping) and isinstance(response.get("output"), list)
     if not isinstance(request, Mapping):
         if not (has_output and "input" in row):

@@ -96,7 +96,8 @@ def read_masked_rollout(
         InvalidInput: The prompt cannot be read.
         ConfigError: `REWARD_CLUSTER_MASKED_TEXT` has an unknown value.
     """
-    parser, meaning = _get_parser(converter), _read_meaning()
+    parser = _get_parser(converter)
+    meaning = _read_meaning()
     check_text("".join(pieces), "the response", generated=True)
     parts = _split_at_markup(parser, pieces[0], None) if hides_replies else [pieces[0]]
     prefill = THINK * prompt.rstrip().endswith(THINK)
@@ -118,12 +119,14 @@ def decode_by_author(
     A rollout starts with the policy's text, even if that is masked.
     """
     first = next((i for i, is_policys in enumerate(mask) if is_policys), len(mask))
-    pieces, start = [], 0
+    pieces = []
+    start = 0
     for _, run in groupby([True] * first + [bool(value) for value in mask[first:]]):
         end = start + len(list(run))
         # SentencePiece drops a space at the start of a text, so the previous token is included.
         context = ids[max(start - 1, 0) : start]
-        text, before = decode([*context, *ids[start:end]]), decode(context)
+        text = decode([*context, *ids[start:end]])
+        before = decode(context)
         pieces.append(text[len(before) :] if text.startswith(before) else decode(ids[start:end]))
         start = end
     return pieces or [""]
@@ -156,7 +159,8 @@ def _find_forced_end(parser: TemplateParser, before: str, masked: str, meaning: 
     closings = tuple(tags.closing for tags in REASONING_TAGS)  # gpt-oss's starts with a stop token.
     stops = (stop.start() for stop in parser.markup.stop.finditer(masked))
     end = next((i for i in stops if not masked.startswith(closings, i)), len(masked))
-    text, ends_turn = masked[:end], end < len(masked)
+    text = masked[:end]
+    ends_turn = end < len(masked)
     is_separate = (
         parser.generation.strip_stops(before) != before
         or parser.has_markers(text)
@@ -197,7 +201,8 @@ def _read_reply(
     """Return `turn`, the `reply` to it, and the text with which the reply starts the next turn."""
     if has_only_tags(parser.markup.stop.sub("", reply)):
         return [turn + reply]  # The trainer has only ended the turn or its reasoning.
-    reader, body = get_reply_reader(parser.markup), parser.generation.strip_stops(turn)
+    reader = get_reply_reader(parser.markup)
+    body = parser.generation.strip_stops(turn)
     text = turn[len(body) :] + reply  # GLM's stop token is also the opening of the reply.
     parts: list[Part] = [turn]
     rest = text
@@ -235,7 +240,8 @@ def _split_by_count(
     parser: TemplateParser, text: str, n_replies: int | None, stops: Collection[str], is_cut: bool
 ) -> list[Part]:
     parts = _split_at_markup(parser, text, n_replies)
-    n_found, n_known = len(parts) // 2, n_replies or 1
+    n_found = len(parts) // 2
+    n_known = n_replies or 1
     if n_replies is not None and n_found > n_replies:
         raise _build_imitation_error(
             f"the rollout's text has {n_found} replies of the environment, but the trainer "
@@ -298,7 +304,8 @@ def _assemble_rollout(
     converter: Converter, prompt: str, parts: Sequence[Part], messages: Any
 ) -> Reading:
     parser = _get_parser(converter)
-    first, later = str(parts[0]), _join_results(parser, parts)[1:]
+    first = str(parts[0])
+    later = _join_results(parser, parts)[1:]
     if messages is not None:
         chat, prefill = _read_known_prompt(converter, parser, prompt, messages)
         prefill = prefill if prompt else parser.infer_prefill(first)
@@ -307,7 +314,8 @@ def _assemble_rollout(
     elif parsed := converter.read_prompt(check_text(prompt, "the prompt")):
         chat, prefill = parsed
     else:
-        chat, prefill = ChatWithTools([make_user_message(prompt)]), parser.infer_prefill(first)
+        chat = ChatWithTools([make_user_message(prompt)])
+        prefill = parser.infer_prefill(first)
     if later and parser.is_unstarted(str(later[-1])):
         later.pop()  # The rollout stopped after a reply.
     first = continue_turn(prefill, first.removeprefix(" " * converter.opens_with_space(prompt)))

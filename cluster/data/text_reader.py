@@ -80,7 +80,9 @@ class TextReader:
         own: TemplateParser | None = None,
         frame: ForeignTemplate | None = None,
     ) -> None:
-        self.policy, self._own, self._frame = policy, own, frame
+        self.policy = policy
+        self._own = own
+        self._frame = frame
         self._is_shared = policy is not None and policy.has_source_of(own)
         self._parse_prompt = lru_cache(CACHED_PROMPTS)(self._parse_prompt_once)
 
@@ -189,7 +191,8 @@ class TextReader:
         if framed is None or any(m["role"] not in _ROLES for m in framed.messages):
             return None
         _warn_about_variant(framed.template)
-        prompt, strip_stops = _from_frame(framed), self.policy.generation.strip_stops
+        prompt = _from_frame(framed)
+        strip_stops = self.policy.generation.strip_stops
         return prompt._replace(read_response=lambda turn: prompt.read_response(strip_stops(turn)))
 
     def _from_own_template(self, parsed: ParsedPrompt, text: str) -> _Prompt:
@@ -207,7 +210,8 @@ class TextReader:
 
 def _drop_default_system(prompt: _Prompt, text: str) -> _Prompt:
     """Remove another template's default system message, which LLaMA-Factory adds to its text."""
-    first, rest = list(prompt.chat.messages[:1]), prompt.chat.messages[1:]
+    first = list(prompt.chat.messages[:1])
+    rest = prompt.chat.messages[1:]
     if not (rest and first[0]["content"].strip()) or frames.strip_template_defaults(first, text):
         return prompt
     return prompt._replace(chat=replace(prompt.chat, messages=rest))

@@ -98,7 +98,8 @@ def apply_by_group(
     The transforms in `GROUPED_TRANSFORMS` are applied to the rewards of each group separately.
     They return 0 for a group of one, which has no other reward to compare with.
     """
-    result, groups = _to_reward_array(rewards_N).copy(), np.asarray(groups_N)
+    result = _to_reward_array(rewards_N).copy()
+    groups = np.asarray(groups_N)
     for step in steps:
         if step.name not in GROUPED_TRANSFORMS:
             result = apply_step(step, result)
@@ -219,7 +220,8 @@ def subtract_reference(rewards_N: npt.ArrayLike, reference: npt.ArrayLike) -> Re
     Raises:
         InvalidInput: `reference` is neither a single number nor one number per reward.
     """
-    rewards, base = _to_reward_array(rewards_N), _to_reward_array(reference)
+    rewards = _to_reward_array(rewards_N)
+    base = _to_reward_array(reference)
     if base.size != 1 and base.shape != rewards.shape:
         raise InvalidInput(
             "the transform subtract_reference requires one reference reward, or one per reward; "

@@ -133,7 +133,8 @@ def _encode_turns(
             return _prefix_with_turn(encoding, i)
         encodings.append(encoding)
     encodings.append(whole)
-    n_tokens, previous = 0, whole.input_ids[:0]
+    n_tokens = 0
+    previous = whole.input_ids[:0]
     for encoding in encodings:
         n_tokens += encoding.n_tokens - _count_shared_tokens(previous, encoding.input_ids)
         previous = encoding.input_ids

@@ -37,7 +37,8 @@ def config_checks(path: Path) -> Iterator[Check]:
     yield check
     if check.state == "problem":
         return
-    apps, engines = list(iter_reward_apps(load_config_file(path))), {}
+    apps = list(iter_reward_apps(load_config_file(path)))
+    engines = {}
     for app, config in apps:
         if needs_model(config):
             blocks = {block.name: block.model_dump(exclude_unset=True) for block in app.deployments}
@@ -65,7 +66,8 @@ def _describe_file(path: Path) -> str:
 def _check_labels(name: str, judge: JudgeConfig, engine: EngineConfig) -> Check:
     from cluster.engine.label_mass import measure_label_mass  # importing torch takes seconds
 
-    encoder, renderer = ChatEncoder.load(engine), PromptRenderer(judge)
+    encoder = ChatEncoder.load(engine)
+    renderer = PromptRenderer(judge)
     judge = apply_defaults(judge)
     try:
         judge, tokens = place_labels(judge, renderer, encoder)

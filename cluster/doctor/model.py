@@ -142,7 +142,8 @@ def describe_shared_footprint(config: EngineConfig) -> str:
     """Describe the memory that a replica would hold on each of a trainer's GPUs."""
     if not read_tensor_shapes(config):
         return "unknown until the weights are downloaded"
-    gib, device = config.max_memory_gib or estimate_footprint_gib(config), resolve_device("auto")
+    gib = config.max_memory_gib or estimate_footprint_gib(config)
+    device = resolve_device("auto")
     if device.type != "cuda":
         return f"{gib:g} GiB"
     require_weights_fit(config)

@@ -107,7 +107,8 @@ def snapshot_checks(now: Snapshot) -> Iterator[Check]:
         text = f"{n} running{unresponsive}{other_states}; {deployment.status}"
         healthy = n > 0 and not unresponsive and deployment.status in HEALTHY_STATUSES
         if deployment.on_standby:
-            text, healthy = f"{text}; a replica starts on demand", True
+            text = f"{text}; a replica starts on demand"
+            healthy = True
         hint = "" if healthy else ": see `reward-cluster status` and the Ray logs"
         yield Check(deployment.name, "ok" if healthy else "problem", text + hint)
     for model in {info.model: info for info in (*now.models, now.standby_model) if info}.values():

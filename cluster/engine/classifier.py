@@ -99,7 +99,8 @@ class EncoderClassifier(PackedRewardModel):
         if self.module.config.model_type not in PACKED_TYPES:
             return None
         invariant = self._config.numerics == "invariant"
-        packed, rng = PackedBert(self.module, invariant), np.random.default_rng(0)
+        packed = PackedBert(self.module, invariant)
+        rng = np.random.default_rng(0)
         lengths = [min(length, self._encoder.max_tokens) for length in (5, 23, 70)]
         rows = [rng.integers(0, self._encoder.vocab_size, n, np.int32) for n in lengths]
         inputs = [self._build_model_inputs(ids[None]) for ids in rows]
@@ -122,7 +123,8 @@ class EncoderClassifier(PackedRewardModel):
 
         The classification head uses only that token's hidden state, so the others are not needed.
         """
-        config, layers = self.module.config, locate_layers(self.module)
+        config = self.module.config
+        layers = locate_layers(self.module)
         reads_first_token = getattr(config, "classifier_pooling", "cls") == "cls"
         if layers is None or config.model_type == "albert" or not reads_first_token:
             return  # ALBERT runs the same layer at every depth.

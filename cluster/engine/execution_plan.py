@@ -325,7 +325,8 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
         if passed is None:
             _halve_row_sizes(model)
             continue
-        attention, fused = _describe_attention(model), model.fused_layers
+        attention = _describe_attention(model)
+        fused = model.fused_layers
         if _use_default_flash_attention(model):
             model.record_fallback(
                 f"The attention backend {attention} is not batch-invariant on this device; using "
@@ -365,7 +366,8 @@ def _halve_row_sizes(model: PackedRewardModel) -> None:
 
 
 def _disable_batching(model: PackedRewardModel, reason: str) -> None:
-    model.row_sizes, model.shares_prefixes = (), False
+    model.row_sizes = ()
+    model.shares_prefixes = False
     model.record_fallback(f"Running one conversation per forward pass: {reason}")
 
 

@@ -63,7 +63,8 @@ class _Model:
         by_layer = Counter[int | None]()
         for name, _, n_values in list_loaded_tensors(config):
             by_layer[int(found[1]) if (found := _LAYER.search(name)) else None] += n_values
-        text, n_embedded = load_config(config).get_text_config(), by_layer.pop(None, 0)
+        text = load_config(config).get_text_config()
+        n_embedded = by_layer.pop(None, 0)
         max_tokens = ChatEncoder.load(config).max_tokens
         return cls(text, max_tokens, n_embedded, max(by_layer.values(), default=0))
 
@@ -84,13 +85,16 @@ class _Model:
 
     def estimate_gib(self, config: EngineConfig) -> float:
         config = replace(config, device="cuda", max_tokens=self.longest(config))
-        text, n_ranks, itemsize = self.text, config.tensor_parallel, get_itemsize(config)
+        text = self.text
+        n_ranks = config.tensor_parallel
+        itemsize = get_itemsize(config)
         weights = estimate_weight_bytes(config) or 0
         weights += self.n_embedded * itemsize * (n_ranks - 1) // n_ranks  # not sharded
         if itemsize == 4 and resolve_load_dtype(config).dtype != "float32":
             weights += weights // 2  # They are loaded in 16 bits, as one block.
         # Loading and merging leave gaps of about one layer between the weights.
-        gaps, cache = itemsize * self.n_per_layer // n_ranks, 0
+        gaps = itemsize * self.n_per_layer // n_ranks
+        cache = 0
         if n_ranks == 1 and config.numerics != "reference":
             mib = config.prompt_cache_mib
             cache = DEFAULT_CACHE_BYTES + gaps if mib is None else mib * MIB
@@ -183,13 +187,15 @@ def require_weights_fit(config: EngineConfig) -> None:
 def make_limit_error(config: EngineConfig, what: str) -> ModelRefused:
     """Return the error for a limit without room for `what`. It names only settings that help."""
     model = _Model.read(config)
-    limit, estimate = config.max_memory_gib or 0, model.estimate_gib(config)
+    limit = config.max_memory_gib or 0
+    estimate = model.estimate_gib(config)
     changes = [] if what == WEIGHTS else list(model.list_smaller_settings(config))
     n_ranks = 2 * config.tensor_parallel
     if model.is_llama_like and model.text.num_key_value_heads % n_ranks == 0:
         changes.append(("tensor_parallel", n_ranks))
     least = replace(config, prompt_cache_mib=config.prompt_cache_mib or 0)
-    need, remedies = model.estimate_gib(least), []
+    need = model.estimate_gib(least)
+    remedies = []
     for key, value in changes:
         change: dict[str, Any] = {key: value}
         changed = replace(least, **change)

@@ -46,7 +46,8 @@ class Fp8Linear(nn.Module):
 
     def __init__(self, layer: nn.Linear, device: torch.device) -> None:
         super().__init__()
-        self.in_features, self.out_features = layer.in_features, layer.out_features
+        self.in_features = layer.in_features
+        self.out_features = layer.out_features
         values_OI, scales_O1 = quantize_rows(layer.weight.detach().to(device))
         self.values = nn.Parameter(values_OI.view(torch.uint8), requires_grad=False)
         self.scales = nn.Buffer(scales_O1, persistent=False)
@@ -82,7 +83,8 @@ class Fp8Linear(nn.Module):
 def require_fp8_matmul(device: torch.device, dtype: torch.dtype) -> None:
     """Raise ModelRefused unless `device` has a correct FP8 matmul with outputs in `dtype`."""
     require_private("_scaled_mm", "quantize to FP8")
-    size, generator = 4 * ALIGNMENT, torch.Generator().manual_seed(0)
+    size = 4 * ALIGNMENT
+    generator = torch.Generator().manual_seed(0)
     both = torch.randn(2, size, size, generator=generator) * torch.linspace(1, 4, size)[:, None]
     x_RI, weight_OI = both.to(device, dtype)
     layer = nn.Linear(size, size, bias=False, device="meta")
@@ -129,7 +131,9 @@ def find_quantizable_paths(module: Any) -> list[str]:
         ModelRefused: More than about 9% of the layers' weights cannot run in FP8, for example
             because they belong to experts.
     """
-    paths, n_quantized, n_skipped = [], 0, 0
+    paths = []
+    n_quantized = 0
+    n_skipped = 0
     for path, part in module.base_model.named_modules(prefix=module.base_model_prefix):
         if isinstance(part, nn.Embedding) or ".lora_" in path:
             continue

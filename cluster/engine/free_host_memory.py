@@ -31,7 +31,8 @@ def _read_cgroup_headroom(spare_share: float) -> int:
         return UNLIMITED
     remaining = [UNLIMITED]
     for _, controllers, path in entries:
-        is_v2, own = not controllers, Path(path.lstrip("/"))
+        is_v2 = not controllers
+        own = Path(path.lstrip("/"))
         if is_v2 or "memory" in controllers.split(","):
             root = CGROUP_ROOT if is_v2 else CGROUP_ROOT / "memory"
             remaining += (

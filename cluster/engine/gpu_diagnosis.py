@@ -33,7 +33,8 @@ def explain_unusable_gpu() -> str | None:
     """Return why torch can use no GPU, with the remedy, or None if it can use one."""
     if torch.cuda.is_available():
         return None
-    name, driver = f"torch {torch.__version__}", read_driver_cuda()
+    name = f"torch {torch.__version__}"
+    driver = read_driver_cuda()
     built = int((torch.version.cuda or "0").partition(".")[0])
     if torch.version.hip or 0 < built <= (driver or 0):
         return f"{name} finds no GPU; check the driver and CUDA_VISIBLE_DEVICES"

@@ -63,7 +63,8 @@ def fuse_attention(config: Any, weights: Mapping[str, Tensor]) -> dict[str, Tens
         name.removesuffix(query_suffix) for name in weights if name.endswith(query_suffix)
     ]:
         parts = [fused.pop(f"{layer}.self_attn.{letter}_proj.weight") for letter in "qkv"]
-        n_kv_heads, width = config.num_key_value_heads, config.hidden_size
+        n_kv_heads = config.num_key_value_heads
+        width = config.hidden_size
         head_size = len(parts[1]) // n_kv_heads
         by_kv_head = [part.view(n_kv_heads, -1, head_size, width) for part in parts]
         fused[f"{layer}.{FUSED_QKV_SUFFIX}"] = torch.cat(by_kv_head, 1).reshape(-1, width)

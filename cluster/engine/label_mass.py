@@ -30,7 +30,8 @@ def measure_label_mass(config: EngineConfig, ids: TokenIds, tokens: Sequence[str
 
     auto: Any = transformers
     config = fetch(config)
-    source, dtype = locate(config.model), "float32" if config.dtype == "float32" else "auto"
+    source = locate(config.model)
+    dtype = "float32" if config.dtype == "float32" else "auto"
     tokenizer = auto.AutoTokenizer.from_pretrained(source, revision=config.revision)
     model = auto.AutoModelForCausalLM.from_pretrained(source, revision=config.revision, dtype=dtype)
     keep_softcap(model)

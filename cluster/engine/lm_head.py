@@ -26,7 +26,8 @@ def update_token_rows(model: PackedRewardModel, name: str, tensor: Tensor) -> No
     """Follow an update of the tensor `name`, which the model's own weights already have."""
     if not (rows := get_token_rows(model)) or not model.custom_head:
         return
-    layer, ids = model.custom_head.outputs.linears[0], list(rows.ids.values())
+    layer = model.custom_head.outputs.linears[0]
+    ids = list(rows.ids.values())
     if rows.is_tied and not name.endswith(".bias"):
         layer.weight.copy_(get_embedding(model)[ids].to(rows.dtype))
     elif name in rows.shapes:
@@ -47,7 +48,8 @@ def compute_label_mass(
     `score` scores one input with `model`. The rest of the LM head is read from the checkpoint, and
     never reaches the device. The result is None if the head does not read these tokens.
     """
-    head, rows = model.custom_head, get_token_rows(model)
+    head = model.custom_head
+    rows = get_token_rows(model)
     if not head or not rows or head.head.at or head.head.steps or set(tokens) - rows.ids.keys():
         return None
     states: list[Tensor] = []

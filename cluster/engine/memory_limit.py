@@ -19,7 +19,8 @@ from cluster.engine.progress import format_bytes
 from cluster.engine.torch_private import require_private
 from cluster.errors import ModelRefused
 
-MIB, GIB = 2**20, 2**30
+MIB = 2**20
+GIB = 2**30
 CONTEXT_BYTES = 3 * GIB // 4
 NCCL_BYTES = GIB
 """Allowances for the memory that torch's allocator does not count. `gpu-check` tests the first."""
@@ -46,7 +47,8 @@ class MemoryLimit:
     """
 
     def __init__(self, config: EngineConfig, device: torch.device) -> None:
-        self._gib, self._index = config.max_memory_gib or 0, device.index or 0
+        self._gib = config.max_memory_gib or 0
+        self._index = device.index or 0
         self.n_bytes = 0
         if self._gib and device.type == "cuda":
             self.n_bytes = max(1, int(self._gib * GIB) - count_overhead_bytes(config))
@@ -56,7 +58,8 @@ class MemoryLimit:
         if not self.n_bytes:
             return
         release_cuda_cache()
-        free, total = self.read_available_bytes(), torch.cuda.mem_get_info(self._index)[1]
+        free = self.read_available_bytes()
+        total = torch.cuda.mem_get_info(self._index)[1]
         if free < self.n_bytes:
             raise ModelRefused(
                 f"the model is to hold {self._gib:g} GiB of its GPU (max_memory_gib), but only "

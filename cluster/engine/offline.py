@@ -132,7 +132,8 @@ class OfflineScorer:
             n_tokens += 0 if isinstance(item, RewardError) else item.n_tokens
             if n_tokens >= self._step_tokens:
                 yield step, n_tokens
-                step, n_tokens = [], 0
+                step = []
+                n_tokens = 0
         if step:
             yield step, n_tokens
 

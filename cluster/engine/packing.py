@@ -102,7 +102,8 @@ class Batch:
             segment = self.segments[at]
             here = positions >= segment.depth
             runs.append(positions[here] + (segment.start - segment.depth - self.n_cached))
-            positions, at = positions[~here], segment.parent
+            positions = positions[~here]
+            at = segment.parent
         return np.concatenate(runs[::-1])
 
     def __len__(self) -> int:
@@ -142,7 +143,8 @@ def pack(
         for prefix in prefixes:
             prefix.indices[:] = [i for hit in prefix.indices for i in hits[hit].indices]
         _build_tree(builder, prefixes, 1, -1)
-    n_cached_segments, parents = len(builder.segments), builder.last_segments.copy()
+    n_cached_segments = len(builder.segments)
+    parents = builder.last_segments.copy()
 
     def find_parent(sequence: _Sequence) -> int:
         return parents[sequence.indices[0]]
@@ -171,7 +173,9 @@ def group_by_token_budget(
     """
     min_shared = NO_SHARING if numerics == "reference" else min_shared_tokens
     group: list[int] = []
-    spent, oversized, previous_cached = 0, False, 0
+    spent = 0
+    oversized = False
+    previous_cached = 0
     previous: TokenIds = np.zeros(0, np.int32)
     for sequence in _deduplicate([encoding.input_ids for encoding in encodings]):
         members = [encodings[i] for i in sequence.indices]
@@ -182,11 +186,15 @@ def group_by_token_budget(
         cost = len(sequence.ids) - n_cached - shared
         if group and spent + cost - (shared if oversized else 0) > token_budget:
             yield group
-            group, spent, n_cached = [], 0, min(map(cached, members))
+            group = []
+            spent = 0
+            n_cached = min(map(cached, members))
             cost = len(sequence.ids) - n_cached
         oversized = oversized if group else cost > token_budget
         group += sequence.indices
-        spent, previous, previous_cached = spent + cost, sequence.ids, n_cached
+        spent = spent + cost
+        previous = sequence.ids
+        previous_cached = n_cached
     if group:
         yield group
 
@@ -239,7 +247,8 @@ class _BatchBuilder:
 
         The segment holds the tokens of `sequence` from the end of `parent` to position `stop`.
         """
-        depth, index = self.find_child_depth(parent), len(self.segments)
+        depth = self.find_child_depth(parent)
+        index = len(self.segments)
         start = self.segments[-1].end if self.segments else 0
         self._runs.append(sequence.ids[depth:stop])
         end = start + stop - depth

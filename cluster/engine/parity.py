@@ -302,10 +302,8 @@ def verify(config: EngineConfig) -> VerifyReport:
         return report
     attention = "auto" if config.attention == "varlen" else config.attention
     in_float32 = replace(config, dtype="float32", compute="model", attention=attention)
-    needed_bytes, available_bytes = (
-        estimate_weight_bytes(in_float32),
-        read_free_bytes(report.info.device),
-    )
+    needed_bytes = estimate_weight_bytes(in_float32)
+    available_bytes = read_free_bytes(report.info.device)
     if needed_bytes is not None and needed_bytes > available_bytes:
         reason = (
             f"the float32 weights need {needed_bytes / GIB:.1f} GiB, but only "
@@ -320,11 +318,10 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
 
     Quantization changes rewards so much that a tolerance wide enough for it would hide real bugs.
     """
-    unquantized, device = replace(config, quantization=None), resolve_device(config.device)
-    needed_bytes, available_bytes = (
-        estimate_weight_bytes(replace(unquantized, tensor_parallel=1)),
-        read_free_bytes(str(device)),
-    )
+    unquantized = replace(config, quantization=None)
+    device = resolve_device(config.device)
+    needed_bytes = estimate_weight_bytes(replace(unquantized, tensor_parallel=1))
+    available_bytes = read_free_bytes(str(device))
     if needed_bytes is not None and needed_bytes > available_bytes:
         raise ModelRefused(
             f"cannot verify {name} quantization: the unquantized {config.dtype} reference needs "

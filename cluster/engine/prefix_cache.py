@@ -132,15 +132,18 @@ class PrefixCache:
 
     def resize(self, max_bytes: int) -> None:
         """Clear the cache and change its size limit."""
-        self._storage.max_bytes, self._storage.withheld_bytes = max_bytes, 0
+        self._storage.max_bytes = max_bytes
+        self._storage.withheld_bytes = 0
         self.clear()
 
     def shrink(self) -> None:
         """Clear the cache and halve its size, until `recover` restores it."""
         storage = self._storage
-        full, half = storage.max_bytes + storage.withheld_bytes, max(1, storage.max_bytes // 2)
+        full = storage.max_bytes + storage.withheld_bytes
+        half = max(1, storage.max_bytes // 2)
         self.resize(half)
-        storage.withheld_bytes, storage.calls_since_shrinking = full - half, 0
+        storage.withheld_bytes = full - half
+        storage.calls_since_shrinking = 0
 
     def recover(self) -> None:
         """Restore the size of a cache that was shrunk long enough ago. Call it between batches."""
@@ -160,7 +163,8 @@ class PrefixCache:
         are added to the cache when the `with` block ends, unless the block raises or sets
         `CachedForward.discard`.
         """
-        storage, tree = self._storage, self._storage.tree
+        storage = self._storage
+        tree = self._storage.tree
         read_C, pinned = self._look_up(batch, encodings)
         reserved = np.zeros(0, np.int64)
         if store and self._enabled and tree.capacity:
@@ -193,7 +197,8 @@ class PrefixCache:
 
     def _look_up(self, batch: Batch, encodings: list[Encoding]) -> tuple[IntArray, set[Node]]:
         """Return the KV cache indices of the batch's cached tokens, and their prefix tree nodes."""
-        slots_C, nodes = np.empty(batch.n_cached, np.int64), set[Node]()
+        slots_C = np.empty(batch.n_cached, np.int64)
+        nodes = set[Node]()
         for segment in batch.cached:
             stop = segment.depth + segment.end - segment.start
             path, _ = match_prefix(self._root, encodings[segment.sequence].input_ids[:stop])
@@ -261,7 +266,8 @@ class CachedForward:
         if n_read or n_written:
             device = next(iter(self._pools.values())).device
             slots = upload(np.concatenate(self._slots), device)
-            read_C, write_T = slots[:n_read], slots[n_read:]
+            read_C = slots[:n_read]
+            write_T = slots[n_read:]
 
         def attend_with_cache(
             query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention

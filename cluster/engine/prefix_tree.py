@@ -39,11 +39,13 @@ def match_prefix(root: Node, ids: TokenIds) -> tuple[list[Node], int]:
     The prefix may end inside the last node.
     """
     path: list[Node] = []
-    node, length = root, 0
+    node = root
+    length = 0
     while length < len(ids) and (child := node.children.get(int(ids[length]))):
         shared = count_common_prefix(child.ids, ids[length:])
         path.append(child)
-        node, length = child, length + shared
+        node = child
+        length = length + shared
         if shared < len(child.ids):
             break
     return path, length
@@ -130,14 +132,17 @@ class PrefixTree:
         assert node.parent is not None
         head = Node(node.ids[:length].copy(), node.slots[:length].copy(), node.parent)
         node.parent.children[int(head.ids[0])] = head
-        node.ids, node.slots = node.ids[length:].copy(), node.slots[length:].copy()
-        node.parent, head.children[int(node.ids[0])] = head, node
+        node.ids = node.ids[length:].copy()
+        node.slots = node.slots[length:].copy()
+        node.parent = head
+        head.children[int(node.ids[0])] = node
         return head
 
     def _truncate(self, leaf: Node, length: int) -> None:
         assert leaf.parent is not None
         self.release(leaf.slots[length:])
         if length:
-            leaf.ids, leaf.slots = leaf.ids[:length].copy(), leaf.slots[:length].copy()
+            leaf.ids = leaf.ids[:length].copy()
+            leaf.slots = leaf.slots[:length].copy()
         else:
             del leaf.parent.children[int(leaf.ids[0])], self._nodes[leaf]

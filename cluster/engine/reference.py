@@ -90,7 +90,8 @@ class TransformersReference:
     def __init__(self, config: EngineConfig, max_tokens: int) -> None:
         from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
-        self._config, self._max_tokens = config, max_tokens
+        self._config = config
+        self._max_tokens = max_tokens
         self._model_config = load_config(config)
         self._is_encoder = is_encoder(config)
         self._selects_label = config.label is not None or config.activation != "none"
@@ -165,7 +166,8 @@ class TransformersReference:
                 return PipelineReward(self._apply_head(self._head, ids, chat), ids)
             except InvalidInput as error:
                 return NotScored(error.message)
-        model, config = self._model, self._config
+        model = self._model
+        config = self._config
         tensors = {name: torch.tensor([row], device=model.device) for name, row in inputs.items()}
         options = {} if self._is_encoder else {"use_cache": False}
         logits = model(**tensors, **options).logits[0].float().cpu()
@@ -199,8 +201,10 @@ class TransformersReference:
             AutoModelForTokenClassification,
         )
 
-        config, base = self._config, find_base_model(self._config)
-        dtype, device = getattr(torch, config.dtype), resolve_device(config.device)
+        config = self._config
+        base = find_base_model(self._config)
+        dtype = getattr(torch, config.dtype)
+        device = resolve_device(config.device)
         if self._head is not None:
             return load_module(config, dtype, device).eval()
         model_config = self._model_config
@@ -321,7 +325,8 @@ class TransformersReference:
         ids_1T = torch.tensor([ids], device=self._model.device)
         hidden_TD = self._model.base_model(ids_1T, use_cache=False).last_hidden_state[0]
         layers: RewardHead = self._model.score
-        outputs_RK, gate_GD = layers(hidden_TD)[places.outputs], hidden_TD[places.gates]
+        outputs_RK = layers(hidden_TD)[places.outputs]
+        gate_GD = hidden_TD[places.gates]
         gate_GK = layers.gate(gate_GD) if layers.gate else gate_GD
         return layers.compute_result(
             outputs_RK.double().numpy(force=True), gate_GK.double().numpy(force=True)

@@ -30,7 +30,8 @@ def plan_shards(module: Any, n_ranks: int, fp8: bool = False) -> dict[nn.Linear,
     Raises:
         ModelRefused: The model cannot be sharded over that many ranks.
     """
-    name, config = type(module).__name__, module.config.get_text_config()
+    name = type(module).__name__
+    config = module.config.get_text_config()
     plan = getattr(config, "base_model_tp_plan", None) or {}
     if unknown := sorted(
         {style for style in plan.values() if style not in (*SHARDED_DIM, *REPLICATED)}
@@ -127,7 +128,8 @@ class OrderedSum:
 
     def __call__(self, _layer: nn.Module, _inputs: Any, output: Tensor) -> Tensor:
         sent = output.contiguous().view(-1)
-        received, whole = torch.empty_like(sent), torch.empty_like(sent)
+        received = torch.empty_like(sent)
+        whole = torch.empty_like(sent)
         self._group.alltoall_base(_view_bytes(received), _view_bytes(sent), [], []).wait()
         first, *others = received.chunk(self._group.size())
         total = first.float()

@@ -94,7 +94,8 @@ def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
         ModelRefused: The model cannot be sharded, or its results then differ.
         ConfigError: This process has too few devices.
     """
-    n_ranks, device = config.tensor_parallel, resolve_device(config.device)
+    n_ranks = config.tensor_parallel
+    device = resolve_device(config.device)
     if device.type == "cuda" and torch.cuda.device_count() < n_ranks:
         raise ConfigError(
             f"tensor_parallel is {n_ranks}, but this process can use only "
@@ -104,7 +105,8 @@ def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
     if fp8 := bool(config.quantization):
         require_fp8_matmul(device, compute_dtype(config, device))
     module = _load_unsharded(config)
-    name, n_parameters = type(module).__name__, sum(p.numel() for p in module.parameters())
+    name = type(module).__name__
+    n_parameters = sum(p.numel() for p in module.parameters())
     plan_shards(module, n_ranks, fp8)
     whole = PackedRewardModel(module, config.numerics)
     if reason := check_packing(whole, max_tokens):
@@ -113,7 +115,8 @@ def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
             f"conversations packed into one forward pass: {reason}. Set tensor_parallel to 1"
         )
     batch = pack(build_trial_chats(module.config, max_tokens), config.numerics, MIN_SHARED_TOKENS)
-    n_first, bound = count_trial_layers(module), MAX_RELATIVE_ERROR[FP8 if fp8 else whole.dtype]
+    n_first = count_trial_layers(module)
+    bound = MAX_RELATIVE_ERROR[FP8 if fp8 else whole.dtype]
     with torch.inference_mode(), limit_layers(module, n_first):
         expected_ND = whole.compute_pooled(batch).float()
     workers = RankWorkers(config)
@@ -125,7 +128,8 @@ def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
             f"{name} does not support tensor parallelism: sharding changes its hidden states by "
             f"{deviation:.2g} of their norm. Set tensor_parallel to 1"
         )
-    model.n_devices, model.n_parameters = n_ranks, n_parameters
+    model.n_devices = n_ranks
+    model.n_parameters = n_parameters
     return model
 
 
@@ -169,7 +173,8 @@ class RankWorkers:
             Thread(
                 target=_watch_worker, args=(rank, process, group, self._failures), daemon=True
             ).start()
-        model.run_on_all_ranks, model.stop_other_ranks = self.run_on_workers, self.stop
+        model.run_on_all_ranks = self.run_on_workers
+        model.stop_other_ranks = self.stop
         model.rank_failures = self._failures
         return model
 
@@ -266,7 +271,8 @@ def _load_unsharded(config: EngineConfig) -> Any:
 
 def _join_group(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardModel]:
     """Join the process group, and return the group and this rank's shard of `module`."""
-    device, n_ranks = settings.device, settings.config.tensor_parallel
+    device = settings.device
+    n_ranks = settings.config.tensor_parallel
     purpose = "use tensor_parallel"
     require_private("_C._distributed_c10d.Backend._allgather_base", purpose)
     store = distributed.FileStore(str(Path(settings.folder) / "store"), n_ranks)

@@ -56,7 +56,8 @@ def resolve_prefix_cache_bytes(
     if device.type != "cuda":
         return small
     if limit := MemoryLimit(config, device).n_bytes:
-        small, free = MIN_LIMITED_CACHE_BYTES, limit - torch.cuda.memory_reserved(device)
+        small = MIN_LIMITED_CACHE_BYTES
+        free = limit - torch.cuda.memory_reserved(device)
         unused = float(SLACK_BYTES)
     elif config.gpu_memory_utilization is None:
         return int(CACHE_SHARE * free)

@@ -97,7 +97,8 @@ def replace_data(tensor: Tensor, data: Tensor) -> None:
     A file stays mapped while any of its tensors is alive, so the model would otherwise be resident
     twice. Paging out is only a hint and never changes data.
     """
-    old, tensor.data = tensor.data, data
+    old = tensor.data
+    tensor.data = data
     if old.is_cpu and old.nbytes >= MIN_RELEASE_BYTES and not old.untyped_storage().resizable():
         start = ctypes.c_void_p(old.data_ptr() // mmap.PAGESIZE * mmap.PAGESIZE)
         ctypes.CDLL(None).madvise(start, ctypes.c_size_t(old.nbytes), MADV_PAGEOUT)

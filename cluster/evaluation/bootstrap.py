@@ -68,7 +68,8 @@ def interval(strata: Sequence[Stratum], seed: int, resamples: int = RESAMPLES) -
     # Every resample has the same score. Use Clopper and Pearson's bound on unseen grades instead.
     weights = sum(one.weight for one in strata)
     n = 1 / sum((one.weight / weights) ** 2 / len(one.units) for one in strata)
-    seen, value = ((1 - LEVEL) / 2) ** (1 / n), score(strata)
+    seen = ((1 - LEVEL) / 2) ** (1 / n)
+    value = score(strata)
     return Interval(value * seen, 1 - (1 - value) * seen)
 
 

@@ -56,7 +56,8 @@ def count_orders(group: Sequence[Score]) -> dict[str, Orders]:
 
 
 def _compute_first_share(parts: Sequence[Mapping[str, float]], i: int, j: int) -> float:
-    first, second = parts[i][f"first vs {j}"], parts[j][f"second vs {i}"]
+    first = parts[i][f"first vs {j}"]
+    second = parts[j][f"second vs {i}"]
     if math.isclose(first + second, 1):
         return first
     return (1 + (first > second) - (first < second)) / 2  # two scores instead of a probability

@@ -31,7 +31,8 @@ class ResultLog:
     """
 
     def __init__(self, path: Path, scoring_version: int = 1) -> None:
-        self._path, self._version = path, scoring_version
+        self._path = path
+        self._version = scoring_version
         self._backup = path.with_suffix(f".v{scoring_version}.jsonl")
         self._outdated: dict[tuple[Any, Any], dict[str, Any]] = {}
         self._n_rescored = self._n_changed = 0
@@ -50,7 +51,8 @@ class ResultLog:
         if self.lines:
             self._backup = self._path.rename(find_unused_path(self._backup))
         self._outdated = {(line.get("source"), line.get("line")): line for line in self.lines}
-        self.lines, self._version = [], scoring_version
+        self.lines = []
+        self._version = scoring_version
 
     def describe_rescoring(self) -> str:
         """Return a note on how many stored rows were scored again and how many of them changed.

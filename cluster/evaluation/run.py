@@ -277,7 +277,8 @@ def _evaluate_model(
     pending = parse_rows(suite.rows(_read_rows(sources)), suite)
     score = one.load()
     identity = identify_scorer(score)
-    model, version = identity.to_manifest(), identity.scoring_version
+    model = identity.to_manifest()
+    version = identity.scoring_version
     verdicts: list[Verdict] = []
     log = None
     if out is not None:

@@ -48,7 +48,8 @@ def score_rows(
         size += len(one.candidates) if isinstance(one, Item) else 0
         if size >= window or len(batch) >= window:
             yield _score_batch(batch, score, sends_groups)
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield _score_batch(batch, score, sends_groups)
 

@@ -19,7 +19,8 @@ _Call = tuple[Sequence[Any], asyncio.Future[Results]]
 MAX_IN_FLIGHT = 8
 MAX_ITEMS = 128
 """Maximum conversations in a merged request. A larger call is sent alone."""
-WAIT_PER_REQUEST_S, MIN_WAIT_S = 1 / 16, 0.25
+WAIT_PER_REQUEST_S = 1 / 16
+MIN_WAIT_S = 0.25
 
 
 @pickled_as("cluster.serving.client.coalescer")
@@ -49,8 +50,11 @@ class Coalescer:
         max_wait_s: float | None = None,
         split_on: type[Exception] = RewardError,
     ) -> None:
-        self._score, self._max_in_flight, self._max_items = ask, under_way, max_items
-        self._max_wait_s, self._split_on = max_wait_s, split_on
+        self._score = ask
+        self._max_in_flight = under_way
+        self._max_items = max_items
+        self._max_wait_s = max_wait_s
+        self._split_on = split_on
         self._waiting: deque[_Call] = deque()
         self._n_waiting_items = 0
         self._requests: set[asyncio.Task[None]] = set()

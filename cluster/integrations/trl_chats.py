@@ -213,7 +213,8 @@ class _CompletionReader:
         """Return the last turn with its template's tag. AsyncGRPO's ids lack generation prompts."""
         if _was_edited(self._policy.decode(ids), text):
             return {"role": "assistant", "content": text}
-        seen, prefill = self._render(history), ""
+        seen = self._render(history)
+        prefill = ""
         if doubt := self._doubt_prefill(seen, text, ids):
             warn_about_reasoning(doubt, _PASS_THE_VARIABLES)
         elif seen.rstrip().endswith(THINK):

@@ -29,7 +29,8 @@ class _Clock:
     """A replacement for `time.monotonic` that is virtual in the creating thread only."""
 
     def __init__(self, work_takes_time: bool) -> None:
-        self._real, self._thread = time.monotonic, threading.get_ident()
+        self._real = time.monotonic
+        self._thread = threading.get_ident()
         self._read_cpu_time = time.thread_time if work_takes_time else float
         self.now = self._real()
 
@@ -95,7 +96,8 @@ def virtual_time(work_takes_time: bool = False) -> Iterator[None]:
         work_takes_time: Also advance the clock by this thread's CPU time, as if it had a dedicated
             core.
     """
-    clock, real_loop = _Clock(work_takes_time), asyncio.events.new_event_loop
+    clock = _Clock(work_takes_time)
+    real_loop = asyncio.events.new_event_loop
 
     def new_loop() -> asyncio.AbstractEventLoop:
         return _Loop(_Selector(clock)) if clock.is_owner_thread() else real_loop()

@@ -28,10 +28,13 @@ def join_groups(
             unknown.append(row)
         elif group == run_id or len(unknown) == 1:
             run += [*unknown, row]
-            run_id, unknown = group, []
+            run_id = group
+            unknown = []
         else:
             yield from _end_run(run, unknown[:-1])
-            run, run_id, unknown = [*unknown[-1:], row], group, []
+            run = [*unknown[-1:], row]
+            run_id = group
+            unknown = []
     yield from _end_run(run, unknown)
 
 

@@ -50,7 +50,8 @@ class Agreement:
         n_pairs = n_alike = 0
         for i in range(1, len(group)):
             signs = np.sign(first[:i] - first[i]) * np.sign(other[:i] - other[i])
-            n_pairs, n_alike = n_pairs + int((signs != 0).sum()), n_alike + int((signs > 0).sum())
+            n_pairs = n_pairs + int((signs != 0).sum())
+            n_alike = n_alike + int((signs > 0).sum())
         return cls(1, len(group), n_pairs, n_alike, float(first.sum()), float(other.sum()))
 
     def __add__(self, other: Agreement) -> Agreement:
@@ -104,7 +105,8 @@ class AgreementTable:
         alike, first, other = figure.subplots(3, sharex=True)
         runs = self._split_into_ranges(MAX_PLOTTED_POINTS)
         for (run, unit), ranges in runs.items():
-            x, sums = [each[0] or 0 for each in ranges], [each[2] for each in ranges]
+            x = [each[0] or 0 for each in ranges]
+            sums = [each[2] for each in ranges]
             alike.plot(x, [np.nan if s.share is None else s.share for s in sums], ".-", label=run)
             first.plot(x, [s.reward_sum / s.n_responses for s in sums], ".-")
             other.plot(x, [s.other_sum / s.n_responses for s in sums], ".-")

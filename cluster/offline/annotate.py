@@ -212,7 +212,8 @@ def annotate_file(
         pool = replace(pool, transforms=tuple(transforms), columns=columns)
         pool = replace(pool, adapter=adapter, fields=tuple(fields), groups=groups)
         identity, service = _identify_model(pool)
-        pool, version = replace(pool, identity=identity, service=service), identity.scoring_version
+        pool = replace(pool, identity=identity, service=service)
+        version = identity.scoring_version
         shards, outdated = _open_shards(source, digest, pool, folder, identity)
         if outdated is not None and outdated.n_done > shards.n_done:
             say(

@@ -133,7 +133,8 @@ def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotate
     if pool.sends_groups and pool.groups:
         blocks, n_repeated = _split_between_groups(source, pool.groups, skip)
     else:
-        blocks, n_repeated = split_into_chunks(read_texts(source, skip), ROWS_PER_BLOCK), 0
+        blocks = split_into_chunks(read_texts(source, skip), ROWS_PER_BLOCK)
+        n_repeated = 0
     workers = [make.remote(pool) for _ in range(n_workers)]
     try:
         first_calls = [worker.ready.remote() for worker in workers]
@@ -265,7 +266,8 @@ class _Worker:
         self._n_tokens = 0
         self._pool = pool
         self._transforms = pool.transforms
-        self._columns, self._fields = pool.columns, pool.fields
+        self._columns = pool.columns
+        self._fields = pool.fields
         use_local_triton_cache(pool.config)
         score = pool.scorer()
         self._score = pin_scorer(score, pool.identity) if pool.identity else score
@@ -285,7 +287,8 @@ class _Worker:
             sends_groups=self._pool.sends_groups,
         )
         rows = list(scored)
-        n_tokens, self._n_tokens = self._n_tokens, 0
+        n_tokens = self._n_tokens
+        self._n_tokens = 0
         return [
             Annotated(
                 to_json_line(row.value),

@@ -136,7 +136,8 @@ def sft_chat(picked: Picked) -> dict[str, Any]:
         `loss_mask` has one number per message: 1 for the response's assistant messages, whose
         content and end-of-turn token are trained on, and 0 for all others.
     """
-    group, response = picked.group, picked.response
+    group = picked.group
+    response = picked.response
     return {
         "messages": [*group.prompt, *response.messages],
         "loss_mask": [0] * len(group.prompt)

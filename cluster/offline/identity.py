@@ -111,7 +111,8 @@ class ScorerIdentity:
         if score.model:  # Rule-only routes name no model.
             self._check_model(score)
         for name, component in score.components.items():
-            expected, found = self.components.get(name), ComponentModel.from_component(component)
+            expected = self.components.get(name)
+            found = ComponentModel.from_component(component)
             if expected and found and found != expected:
                 raise ConfigError(
                     f"the reward {name!r} now comes from {found._asdict()} but this run began with "
@@ -160,7 +161,8 @@ class IdentityCheck:
     """
 
     def __init__(self, identity: ScorerIdentity, only_version: bool = False) -> None:
-        self._identity, self._only_version = identity, only_version
+        self._identity = identity
+        self._only_version = only_version
 
     def __call__(self, results: Sequence[Score | RewardError]) -> None:
         """Raise ConfigError if a score has another identity."""

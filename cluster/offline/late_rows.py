@@ -31,7 +31,8 @@ class LateRows:
     """
 
     def __init__(self, score: Callable[..., Results], route: str | None) -> None:
-        self._score, self._route = score, route
+        self._score = score
+        self._route = route
         self._n_late: Counter[str] = Counter()
         self._causes: dict[str, str] = {}
         self._has_reward = False

@@ -57,7 +57,9 @@ def check_sums(rows: Iterable[Row | BrokenRow]) -> Iterator[Row | BrokenRow]:
     numbers: set[str] = set()
     texts: set[str] = set()
     integers: set[str] = set()
-    current, has_warned, variation = None, False, _Variation()
+    current = None
+    has_warned = False
+    variation = _Variation()
     for row in rows:
         log = find_log_without_total(row.value) if isinstance(row, Row) else None
         if isinstance(row, Row) and log and log.advantage is not None:
@@ -80,7 +82,8 @@ def check_sums(rows: Iterable[Row | BrokenRow]) -> Iterator[Row | BrokenRow]:
                 has_warned = True
             key = [column(row.value, name) for name in STEP_COLUMNS], row.value[log.prompt]
             variation.add(log.rewards, starts_group=key != current)
-            group, current = group if key == current else [], key
+            group = group if key == current else []
+            current = key
             group += [] if log.total is None else [(log.total, log.advantage)]
             # A prompt may have several groups in a step. The advantages of each add up to 0.
             if abs(sum(a for _, a in group)) <= 1e-3 * sum(abs(a) for _, a in group):
@@ -134,7 +137,8 @@ def _is_linear(group: Sequence[tuple[float, float]]) -> bool:
     spread = max(advantages, default=0) - min(advantages, default=0)
     if not spread:
         return True
-    (low, first), (high, last) = min(group), max(group)
+    low, first = min(group)
+    high, last = max(group)
     if high == low or last <= first:
         return spread < _TOLERANCE
     slope = (last - first) / (high - low)

@@ -161,7 +161,8 @@ def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
     """
     if not (key.endswith(".revision") or key in ("start", "policy.1")):
         return False
-    old_parts, new_parts = str(stored).split("+"), str(now).split("+")
+    old_parts = str(stored).split("+")
+    new_parts = str(now).split("+")
     return len(old_parts) == len(new_parts) and all(
         old == new
         or (is_commit(new) and not is_commit(old) and not old.startswith(LOCAL_REVISION_PREFIX))

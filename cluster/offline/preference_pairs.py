@@ -78,7 +78,8 @@ def choose_pair(group: ResponseGroup, rule: PairRule) -> Preference | DropReason
     better, worse = _PICK[rule.method](values, Random(f"{rule.seed} {group.number}"))
     if values[better] < values[worse]:
         better, worse = worse, better
-    chosen, rejected = group.responses[better], group.responses[worse]
+    chosen = group.responses[better]
+    rejected = group.responses[worse]
     margin = values[better] - values[worse]
     if margin == 0:
         return "tied"

@@ -63,7 +63,8 @@ def require_one_scoring_version(source: str) -> None:
         return
     by_version = {read_provenance(path).get("scoring_version", 1): path for path in paths}
     if len(by_version) > 1:
-        oldest, newest = min(by_version), max(by_version)
+        oldest = min(by_version)
+        newest = max(by_version)
         raise InvalidInput(
             "rewards cannot be compared across files, because they come from releases that "
             f"compute some rewards differently: {by_version[oldest]} has scoring version {oldest} "

@@ -20,7 +20,9 @@ from cluster.offline.plurals import format_count
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.rules import make_math_rule, read_references
 
-UNUSABLE, AS_TEXT, AMBIGUOUS = "unusable", "compared as text", "ambiguous"
+UNUSABLE = "unusable"
+AS_TEXT = "compared as text"
+AMBIGUOUS = "ambiguous"
 MAX_LISTED_LINES = 5
 """The number of further lines that a finding names, unless its rows must be corrected."""
 _CLOSED_ANSWERS = {"yes", "no", "true", "false"}
@@ -67,7 +69,8 @@ class ReferenceChecker:
         Raises:
             InvalidInput: The dataset cannot be read, or has none of the columns.
         """
-        counts, lines = Counter[str](), defaultdict[_Finding, list[int]](list)
+        counts = Counter[str]()
+        lines = defaultdict[_Finding, list[int]](list)
         for row in usable_rows(source, self._require_column):
             if isinstance(row, BrokenRow):
                 findings = [_Finding(UNUSABLE, row.reason)]

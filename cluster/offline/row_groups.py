@@ -24,7 +24,8 @@ class RowGroups:
 
     def __init__(self, shards: Shards, column: str) -> None:
         self._shards = shards
-        self._rewards, self._numbers = array("d"), array("q")
+        self._rewards = array("d")
+        self._numbers = array("q")
         numbers: dict[GroupId, int] = {}
         for row in shards.rows():
             if not row.rejected:
@@ -45,10 +46,12 @@ class RowGroups:
         if not steps:
             yield from self._shards.kept()
             return
-        transformed, start = apply_by_group(self._rewards, self._numbers, steps), 0
+        transformed = apply_by_group(self._rewards, self._numbers, steps)
+        start = 0
         for row in self._shards.rows():
             if not row.rejected:
-                value, end = json.loads(row.line), start + len(row.rewards)
+                value = json.loads(row.line)
+                end = start + len(row.rewards)
                 # A dataset's own column, such as `rewards`, must not be taken for the new rewards.
                 scored = {
                     name: one for name, one in value.items() if f"transformed_{name}" in value

@@ -49,7 +49,9 @@ class Progress:
     """
 
     def __init__(self, say: Say, what: str, total: int | None, done: int = 0) -> None:
-        self._say, self._what, self._total = say, what, total
+        self._say = say
+        self._what = what
+        self._total = total
         self._first = self._done = done
         self._began = self._reported_at = time.monotonic()
         self._added = False
@@ -63,7 +65,8 @@ class Progress:
 
         `more` is extra text for the end of the report.
         """
-        now, self._done = time.monotonic(), done
+        now = time.monotonic()
+        self._done = done
         if done != self._total and now < self._reported_at + PROGRESS_EVERY_S:
             return
         parts = [f"{self._what} {done}" + (f" of {self._total}" if self._total else "")]
@@ -76,7 +79,8 @@ class Progress:
     def add(self) -> None:
         """Count one finished item. Timing starts at the first call, to exclude model loading."""
         if not self._added:
-            self._added, self._first = True, self._done + 1
+            self._added = True
+            self._first = self._done + 1
             self._began = self._reported_at = time.monotonic()
         self.reach(self._done + 1)
 

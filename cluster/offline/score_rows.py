@@ -127,7 +127,9 @@ def score_rows(
             ids += [f"{name}, row {len(ids)}" if name in ids else name] * len(members)
         if n_conversations >= window or len(pending) >= window:
             yield from flush()
-            pending, n_conversations, ids = [], 0, []
+            pending = []
+            n_conversations = 0
+            ids = []
     yield from flush()
 
 

@@ -98,7 +98,10 @@ class _ServiceScorer:
     watch: ServiceWatch | None = None
 
     def __init__(self, client: Client, name: str, timeout_s: float, adapter: str) -> None:
-        self._client, self._name, self._timeout_s, self._adapter = client, name, timeout_s, adapter
+        self._client = client
+        self._name = name
+        self._timeout_s = timeout_s
+        self._adapter = adapter
 
     def __call__(
         self, conversations: Sequence[Conversation], **more: Any
@@ -378,4 +381,5 @@ def _score_probe(score: Scorer) -> Score:
 
 
 # These are the names of earlier releases.
-ServiceScorer, PATIENCE_S = AppScorer, DEFAULT_TIMEOUT_S
+ServiceScorer = AppScorer
+PATIENCE_S = DEFAULT_TIMEOUT_S

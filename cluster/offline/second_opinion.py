@@ -249,7 +249,8 @@ def _split_into_windows(
         size += len(parsed.rewards) if isinstance(parsed, _Parsed) else 1
         if size >= WINDOW:
             yield window
-            window, size = [], 0
+            window = []
+            size = 0
     yield window
 
 

@@ -140,7 +140,8 @@ def best_of_n_file(
     _check_not_input(source, out)
     if groups is not None or not isinstance(selector, TopK | None):
         require_one_scoring_version(source)
-    report, rejects = SelectionReport(unit=_name_unit(groups)), rejects or Rejects(None)
+    report = SelectionReport(unit=_name_unit(groups))
+    rejects = rejects or Rejects(None)
     with row_writer(out) as sink, rejects:
         rows = rejects.keep_valid(_read(source, by, groups, columns))
         counted = report.counted(rows, candidates or Candidates())
@@ -216,7 +217,8 @@ def dpo_pairs_file(
     _check_not_input(source, out)
     if groups is not None:
         require_one_scoring_version(source)
-    report, rejects = PairsReport(unit=_name_unit(groups)), rejects or Rejects(None)
+    report = PairsReport(unit=_name_unit(groups))
+    rejects = rejects or Rejects(None)
     with row_writer(out) as sink, rejects:
         for group in rejects.keep_valid(_read(source, by, groups, columns)):
             pair = choose_pair(group, rule or PairRule())

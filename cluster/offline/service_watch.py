@@ -86,7 +86,9 @@ class ServiceWatch:
         uses_plan: bool = True,
         settings: ServiceSettings | None = None,
     ) -> None:
-        self._client, self._name, self._timeout_s = client, name, timeout_s
+        self._client = client
+        self._name = name
+        self._timeout_s = timeout_s
         self.settings = settings or self._fetch_settings(uses_plan)
 
     def check(self) -> None:
@@ -126,10 +128,13 @@ class ServiceWatch:
         return None
 
     def _fetch_settings(self, uses_plan: bool) -> ServiceSettings:
-        plan, is_plan_known, model = None, False, None
+        plan = None
+        is_plan_known = False
+        model = None
         if uses_plan:
             with suppress(*_UNSUPPORTED):
-                plan, is_plan_known = self._request(self._fetch_plan, retry_404=False), True
+                plan = self._request(self._fetch_plan, retry_404=False)
+                is_plan_known = True
         with suppress(*_UNSUPPORTED):
             model = self._request(self._client.model, retry_404=False)
         code: Mapping[str, str] = {}

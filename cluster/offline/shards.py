@@ -16,7 +16,9 @@ from cluster.errors import ConfigError, InvalidInput
 from cluster.offline.annotation_pool import Annotated
 from cluster.offline.manifest import NAME, claim
 
-KEPT, REJECTED, FACTS = ".kept.jsonl", ".rejected.jsonl", ".facts.jsonl"
+KEPT = ".kept.jsonl"
+REJECTED = ".rejected.jsonl"
+FACTS = ".facts.jsonl"
 _OWN_FILE = re.compile(r"\d{12}-\d{12}\.(?:kept|rejected|facts)\.jsonl|\.[0-9a-f]{32}\.tmp")
 _OWN_FOLDER = re.compile(r"scoring-version-\d+")
 
@@ -90,7 +92,8 @@ class Shards:
 
     def rows(self) -> Iterator[Annotated]:
         """Yield all stored rows in input order."""
-        kept, rejected = self.kept(), self.rejected()
+        kept = self.kept()
+        rejected = self.rejected()
         for summary in self.summaries():
             line = next(rejected if summary.rejected else kept)
             yield Annotated(line, summary.rewards, summary.errors, summary.rejected, 0)

@@ -86,7 +86,9 @@ class Components:
         code: Mapping[str, Sources] | None = None,
         machine: Machine | None = None,
     ) -> None:
-        self._plan, self._converter, self._host = plan, converter, host
+        self._plan = plan
+        self._converter = converter
+        self._host = host
         self._count_tokens = count
         self._budget = WorkerBudget(plan.rewards.values(), machine or Machine())
         self._n_calls: Counter[str] = Counter()
@@ -108,7 +110,8 @@ class Components:
         """
 
         def load(name: str) -> WorkerPool:
-            pool, sources = self.functions.get(name), (code or {}).get(name)
+            pool = self.functions.get(name)
+            sources = (code or {}).get(name)
             if pool and (pool.sources == sources if sources else not list_edited(pool.sources)):
                 return pool
             return self._start_workers(name, sources)
@@ -190,10 +193,10 @@ class Components:
                 (backend.inputs, backend.digest) if isinstance(backend, WorkerPool) else ((), "")
             )
             prepared = {i: prepare_response(responses[i], samples[i], inputs) for i in indices}
-            selected, ids = (
-                [apply_media_setting(self._plan, name, samples[i], prepared[i]) for i in indices],
-                [groups[i] if groups else None for i in indices],
-            )
+            selected = [
+                apply_media_setting(self._plan, name, samples[i], prepared[i]) for i in indices
+            ]
+            ids = [groups[i] if groups else None for i in indices]
             call = JudgeCall(deadline, priority, job, job_name, patience_s)
             # Most rules have few distinct values, and a shared component is pickled only once.
             create = partial(self._make_component, name, digest)
@@ -248,7 +251,9 @@ class Components:
                 emit(dict(zip(unit, lengths, strict=True)))
 
     def _make_component(self, name: str, digest: str, result: Result) -> Component:
-        source, revision, settings = self._sources[name], "", digest
+        source = self._sources[name]
+        revision = ""
+        settings = digest
         if isinstance(result := to_result(result), RewardError):
             return replace(make_failed_component(source, result), settings=digest)
         if model := getattr(result, "model", None):
@@ -274,7 +279,8 @@ class Components:
         return self._start_workers(name)
 
     def _start_workers(self, name: str, sources: Sources | None = None) -> WorkerPool:
-        config, on_result = self._plan.rewards[name], partial(self._note_result, name)
+        config = self._plan.rewards[name]
+        on_result = partial(self._note_result, name)
         budget = self._budget if may_grow(config) else None
         worker_config = WorkerConfig.from_reward(config, sources)
         workers = WorkerPool(worker_config, config.processes, on_result, budget)

@@ -16,7 +16,8 @@ def check_condition(plan: RewardPlan, name: str, row: Mapping[str, Component]) -
     `row` has the components that its `when` names. If one failed, the condition is unknown, so the
     result is that error rather than a skip.
     """
-    config, error = plan.rewards[name], None
+    config = plan.rewards[name]
+    error = None
     source = describe_source(config)
     for other, wanted in (config.when or {}).items():
         value = (component := row[other]).value

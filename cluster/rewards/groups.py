@@ -64,5 +64,6 @@ def make_lone_member_error() -> RewardError:
 def compare_lengths(group: Sequence[Response], part: ResponsePart) -> list[float]:
     """Return each member's shortness from 0 (the longest) to 1 (the shortest), minus the mean."""
     lengths = [len(select_part(member, part).strip()) for member in group]
-    span, mean = max(lengths) - min(lengths), fmean(lengths)
+    span = max(lengths) - min(lengths)
+    mean = fmean(lengths)
     return [(mean - length) / span if span else 0.0 for length in lengths]

@@ -60,7 +60,8 @@ class Judge:
         backend: Backend | None = None,
         default_maximum: int = MAX_CONCURRENCY,
     ) -> None:
-        self._config, self._renderer = config, PromptRenderer(config)
+        self._config = config
+        self._renderer = PromptRenderer(config)
         self._is_external = backend is None
         self._backend = backend or ExternalBackend(config, self._renderer, count, default_maximum)
 

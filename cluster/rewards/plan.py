@@ -247,7 +247,8 @@ class RewardPlan:
             IncompleteInput: The row lacks that field, or `total.routes` has neither an entry for
                 its value nor a `*` entry.
         """
-        route, routes = self.total.route, self.total.routes
+        route = self.total.route
+        routes = self.total.routes
         if route is None:
             return self.get_weights(None)
         value = get_field(fields, route)
@@ -290,7 +291,8 @@ class RewardPlan:
         returned instead. `components` may omit the service's own model, whose reward is then taken
         from `score`.
         """
-        used, values = {}, {}
+        used = {}
+        values = {}
         for name in weights:
             component = components.get(name)
             if component is None:

@@ -31,7 +31,8 @@ class ToyRate(float):
 def keeps_default_rates(cls: C) -> C:
     """Make the pickles and copies of a `Stored` class remember which rates were left out."""
     config: Any = cls
-    get_state, set_state = config.__getstate__, config.__setstate__
+    get_state = config.__getstate__
+    set_state = config.__setstate__
     config.__getstate__ = lambda self: [*map(_mark, get_state(self))]
     config.__setstate__ = lambda self, state: set_state(self, [*map(_unmark, state)])
     return cls

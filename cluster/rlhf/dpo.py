@@ -45,7 +45,8 @@ class DpoAlgorithm:
     """Selects one pair per prompt and trains on it with DPO. `config.random` randomizes labels."""
 
     def __init__(self, config: DpoConfig, run: DpoRun) -> None:
-        self._config, self._run = config, run
+        self._config = config
+        self._run = run
 
     def choose(self, groups: Sequence[ResponseGroup], stage: int) -> TrainingData:
         config = self._config
@@ -54,12 +55,14 @@ class DpoAlgorithm:
         pairs = [pair for pair in outcomes if isinstance(pair, Preference)]
         if config.random:
             pairs = [_randomize_label(pair, config.seed + stage) for pair in pairs]
-        chosen, rejected = [p.chosen for p in pairs], [p.rejected for p in pairs]
+        chosen = [p.chosen for p in pairs]
+        rejected = [p.rejected for p in pairs]
         return TrainingData(list(map(dpo_row, pairs)), chosen, rejected)
 
     def train(self, rows: Sequence[Mapping[str, Any]], job: Job) -> None:
         """Train the policy on the pairs with TRL's DPOTrainer, in this process or separate ones."""
-        config, run = self._config, self._run
+        config = self._config
+        run = self._run
         needs_reference = config.reference == "start" and job.start != job.policy
         train_stage(
             job,

@@ -23,7 +23,8 @@ def choose_learning_rates(section: C, key: str, manifest: Mapping[str, Any], say
     """
     chosen: Any = section
     for field in fields(chosen):
-        value, name = getattr(chosen, field.name), f"{key}.{field.name}"
+        value = getattr(chosen, field.name)
+        name = f"{key}.{field.name}"
         if pretrained := get_pretrained_rate(value):
             reason = (
                 "as when the run began" if field.name in manifest else "for a pretrained policy"

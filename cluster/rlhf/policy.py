@@ -70,7 +70,9 @@ class PolicyTokenizer:
     """
 
     def __init__(self, tokenizer: Any, config: Any, legacy_ids: bool = False) -> None:
-        self.tokenizer, self.config, self.legacy_ids = tokenizer, config, legacy_ids
+        self.tokenizer = tokenizer
+        self.config = config
+        self.legacy_ids = legacy_ids
         bos: BosPolicy = "strip" if legacy_ids else "template"
         text = config.get_text_config()
         self._encoder = ChatEncoder(tokenizer, text.vocab_size, resolve_max_tokens(text, None), bos)

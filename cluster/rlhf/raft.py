@@ -41,7 +41,8 @@ class RaftAlgorithm:
     """Fine-tunes on the best responses, or on random ones if `config.random` is set."""
 
     def __init__(self, config: RaftConfig, run: RaftRun) -> None:
-        self._config, self._run = config, run
+        self._config = config
+        self._run = run
 
     def choose(self, groups: Sequence[ResponseGroup], stage: int) -> TrainingData:
         seed = self._config.seed + stage if self._config.random else None
@@ -53,7 +54,8 @@ class RaftAlgorithm:
 
         The built-in `fine_tune` needs no optional dependency and avoids TRL's import time.
         """
-        sft, run = self._config.sft, self._run
+        sft = self._config.sft
+        run = self._run
         if run.trainer is not None:
             train_stage(job, rows, run.trainer, device=run.device, sft=sft)
             return

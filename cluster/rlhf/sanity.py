@@ -12,7 +12,8 @@ from cluster.rlhf.turn_end import TurnTokens
 MIN_STEPS = 20
 MIN_PRETRAINED_PARAMETERS = 30_000_000
 """Models with fewer parameters count as test models, and get no warning about a high `lr`."""
-MAX_LR, MAX_LORA_LR = 1e-4, 1e-3
+MAX_LR = 1e-4
+MAX_LORA_LR = 1e-3
 
 
 def warn_about_training(

@@ -82,7 +82,9 @@ def _create_untrained_policy(seed: int) -> Policy:
         folder, dtype=torch.float32
     )
     config: Any = LlamaConfig.from_pretrained(folder)
-    config.architectures, config.dtype, config.use_cache = None, torch.float32, True
+    config.architectures = None
+    config.dtype = torch.float32
+    config.use_cache = True
     with torch.random.fork_rng():
         torch.manual_seed(seed)
         module: Any = LlamaForCausalLM(config)

@@ -65,7 +65,8 @@ def operands(rng: Random, split: Split, sign: str, long: bool = False) -> tuple[
     For subtraction, a - b is never negative. With `long`, one operand has two digits.
     """
     while True:
-        a, b = rng.choice(_LONG) if long else rng.randint(0, 9), rng.randint(0, 9)
+        a = rng.choice(_LONG) if long else rng.randint(0, 9)
+        b = rng.randint(0, 9)
         if long and rng.random() < 0.5:
             a, b = b, a
         if sign == "-" and a < b:
@@ -184,7 +185,9 @@ def phrases(text: str) -> list[str]:
     return [" ".join(phrase.split()) for phrase in text.split("|")]
 
 
-OPENINGS, ENDINGS, PLAIN = phrases(_OPENINGS), phrases(_ENDINGS), phrases(_PLAIN)
+OPENINGS = phrases(_OPENINGS)
+ENDINGS = phrases(_ENDINGS)
+PLAIN = phrases(_PLAIN)
 
 
 def topics(rng: Random, split: Split, n: int) -> list[str]:
@@ -284,7 +287,8 @@ def on_topic(rng: Random, split: Split) -> GradedGroup:
     """Generate a prompt whose responses are, best first: on topic, half on topic, off topic."""
     asked, other, former = topics(rng, split, 3)
     n = rng.randint(1, 2)
-    right, wrong = prose_about(rng, asked, n), prose_about(rng, other, n)
+    right = prose_about(rng, asked, n)
+    wrong = prose_about(rng, other, n)
     half = f"{prose_about(rng, asked, 1)} {prose_about(rng, other, 1)}"
     prompt = [user(rng.choice(_REQUESTS).format(t=asked))]
     if rng.random() < 0.3:

@@ -17,8 +17,11 @@ from typing import Any
 from cluster.engine.encoding.rendering import render
 
 # No template contains these words, so they locate the parts of a rendered chat.
-_QUESTION, _FOLLOW_UP = "zqxquestion", "zqxfollowup"
-_ANSWER, _REASONING, _ARGUMENT = "zqxanswer", "zqxreasoning", "zqxargument"
+_QUESTION = "zqxquestion"
+_FOLLOW_UP = "zqxfollowup"
+_ANSWER = "zqxanswer"
+_REASONING = "zqxreasoning"
+_ARGUMENT = "zqxargument"
 _TURN_PART = re.compile(f"{_ANSWER}|{_REASONING}|{_ARGUMENT}")
 _ASKED = {"role": "user", "content": _QUESTION}
 _ANSWERED = {"role": "assistant", "content": _ANSWER}

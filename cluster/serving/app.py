@@ -234,10 +234,13 @@ def _bind_replicas(
     overrides: Mapping[str, Any],
     runtime_env: Mapping[str, Any] | None,
 ) -> Application:
-    shared, per_node, counts = None, count_shared_replicas(config), {}
+    shared = None
+    per_node = count_shared_replicas(config)
+    counts = {}
     if shares_all_gpus(config.replica):
         nodes = GpuNodes.find(config)
-        shared, per_node = SharedGpus((ALL_GPUS,), nodes.selector), nodes.per_node
+        shared = SharedGpus((ALL_GPUS,), nodes.selector)
+        per_node = nodes.per_node
         counts = {"num_replicas": nodes.n_replicas, "max_replicas_per_node": per_node}
     elif config.replica.shared_gpus:
         shared = SharedGpus.locate(config.replica)
@@ -307,7 +310,8 @@ def count_gpus_per_replica(config: ClusterConfig) -> int:
     if config.replica.backend == "sleep" or device == "cpu" or config.replica.shared_gpus:
         return 0
     resources: dict[str, float] = ray.cluster_resources()
-    available, wanted = resources.get("GPU", 0), config.engine.tensor_parallel
+    available = resources.get("GPU", 0)
+    wanted = config.engine.tensor_parallel
     if available >= wanted or config.replica.gpus_may_join:
         return wanted
     if available >= 1:

@@ -110,12 +110,14 @@ def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterat
         n_replicas = None if shares_all_gpus(config.replica) else count_shared_replicas(config)
         yield from find_shared_replica_problems(block, n_replicas)
         return
-    options, device = block.get("ray_actor_options"), config.engine.device
+    options = block.get("ray_actor_options")
+    device = config.engine.device
     if options is None and device.startswith("cuda"):
         options = {"num_gpus": config.engine.tensor_parallel}
     if not isinstance(options, Mapping) or config.replica.backend == "sleep":
         return
-    n_gpus, n_devices = options.get("num_gpus") or 0, config.engine.tensor_parallel
+    n_gpus = options.get("num_gpus") or 0
+    n_devices = config.engine.tensor_parallel
     if device.startswith("cuda") and not n_gpus:
         yield (
             f"engine.device is {device!r} but replicas reserve no GPU; set num_gpus: {n_devices}, "
@@ -253,7 +255,8 @@ def find_non_finite(values: Mapping[str, Any], where: str) -> Iterator[str]:
 
 
 def _find_budget_problems(config: ClusterConfig) -> Iterator[str]:
-    queue, longest = config.scheduler.max_queued_tokens, config.engine.max_tokens or 0
+    queue = config.scheduler.max_queued_tokens
+    longest = config.engine.max_tokens or 0
     batch = max(config.engine.token_budget, longest)
     if queue < batch:
         yield (
@@ -276,7 +279,8 @@ def _find_device_problems(config: ClusterConfig) -> Iterator[str]:
 
 
 def _find_shared_gpu_problems(config: ClusterConfig) -> Iterator[str]:
-    engine, ids = config.engine, [str(each) for each in config.replica.shared_gpus]
+    engine = config.engine
+    ids = [str(each) for each in config.replica.shared_gpus]
     if not ids:
         return
     if shares_all_gpus(config.replica):
@@ -317,7 +321,8 @@ def _find_shared_gpu_problems(config: ClusterConfig) -> Iterator[str]:
 def _find_vllm_problems(config: ClusterConfig) -> Iterator[str]:
     if config.replica.backend != "vllm":
         return
-    engine, default = config.engine, EngineConfig()
+    engine = config.engine
+    default = EngineConfig()
     if engine.numerics != "fast":
         yield (
             f"engine.numerics is {engine.numerics}, but with replica.backend: vllm a reward varies "

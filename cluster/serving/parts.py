@@ -33,7 +33,8 @@ async def iter_parts(
                 await asyncio.wait([task], timeout=linger_s)
             changed.clear()
             if part:
-                ready, part = part, []
+                ready = part
+                part = []
                 yield ready
         await task
     finally:

@@ -162,7 +162,9 @@ class BatchResult(Stored):
     def from_items(cls, items: Sequence[ItemResult | RewardError], load: str = "") -> BatchResult:
         """Pack item results into arrays. Each error's item index becomes its position here."""
         n = len(items)
-        rewards, queue, forward = np.full(n, np.nan), np.zeros(n), np.zeros(n)
+        rewards = np.full(n, np.nan)
+        queue = np.zeros(n)
+        forward = np.zeros(n)
         source_N = np.full(n, -1, np.int32)
         sources: dict[Source, int] = {}
         errors: dict[int, RewardError] = {}

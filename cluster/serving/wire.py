@@ -98,7 +98,8 @@ def conversations_to_record(conversations: Sequence[Any]) -> Record:
     each `JoinedPair`, which becomes a tuple. An error moves to `errors` and leaves None, which a
     service that ignores that key rejects too.
     """
-    items, template_inputs = list(conversations), {}
+    items = list(conversations)
+    template_inputs = {}
     for i, item in enumerate(items):
         if isinstance(item, ChatWithTools):
             items[i] = item.messages
@@ -151,7 +152,8 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
     Raises:
         TypeError: The record is not a result.
     """
-    failures, settings = record.get("failures", {}), record.get("component_settings", {})
+    failures = record.get("failures", {})
+    settings = record.get("component_settings", {})
     components = {
         name: Component(
             **{"settings": settings.get(name, "")}
@@ -186,10 +188,8 @@ def get_error_record(record: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def error_from_record(record: Mapping[str, Any]) -> RewardError:
     """Convert the `error` object of a response or result to the matching `RewardError`."""
-    code, message = (
-        record.get("code", RewardError.code),
-        record.get("message", "the service returned an error without a message"),
-    )
+    code = record.get("code", RewardError.code)
+    message = record.get("message", "the service returned an error without a message")
     error = error_of(str(code), str(message), record.get("sample_fault"))
     if record.get("limit_was_met"):
         error.limit_was_met = True

@@ -57,11 +57,15 @@ from simulation import (
 SHIPPED = Path(__file__).resolve().parents[2] / "serve_config.yaml"
 STEP_TOKENS = 4_000_000
 TOLERANCE = 1.05
-AHEAD, QUEUE, FUTURE = "ahead of steps", "queue only", "knows the future"
+AHEAD = "ahead of steps"
+QUEUE = "queue only"
+FUTURE = "knows the future"
 FIXED = [f"fixed {n}" for n in range(1, MAX_REPLICAS + 1)]
 
-FIRST_ROW, FROM_ZERO = "600 s pauses", "600 s pauses, `min_replicas: 0`"
-STEADY, RANDOM = "steady calls", "random bursts"
+FIRST_ROW = "600 s pauses"
+FROM_ZERO = "600 s pauses, `min_replicas: 0`"
+STEADY = "steady calls"
+RANDOM = "random bursts"
 LIMITS = {FIRST_ROW: (25, 1400), FROM_ZERO: (25, 900)}
 """The most seconds waited and GPU-seconds held per step."""
 
@@ -159,7 +163,8 @@ def find_misses(row: str, workload: Workload, results: Mapping[str, Result]) -> 
 
 def format_row(row: str, results: Mapping[str, Result]) -> str:
     """Return a line of the table. Its fixed count is the smallest that waits no longer."""
-    ours, future = results[AHEAD], results[FUTURE]
+    ours = results[AHEAD]
+    future = results[FUTURE]
     fixed = next((n for n in FIXED if results[n].wait_s <= TOLERANCE * ours.wait_s), FIXED[-1])
     cells = [f"{results[n].wait_s:.1f} / {results[n].gpu_s:,.0f}" for n in (AHEAD, QUEUE, fixed)]
     cells[-1] += f" ({fixed.split()[1]})"

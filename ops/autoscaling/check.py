@@ -69,7 +69,8 @@ def deploy(address: str, load_s: float, bounds: Mapping[str, int], **policy_kwar
 def run_manifest(load_s: float, bounds: Mapping[str, int]) -> Iterator[None]:
     """Run the service of `rayservice.yaml` with simulated GPUs, on nodes in place of its pods."""
     spec = yaml.safe_load(MANIFEST.read_text())["spec"]
-    config, cluster = yaml.safe_load(spec["serveConfigV2"]), spec["rayClusterConfig"]
+    config = yaml.safe_load(spec["serveConfigV2"])
+    cluster = spec["rayClusterConfig"]
     [container] = cluster["headGroupSpec"]["template"]["spec"]["containers"]
     of_ray = [each for each in container["env"] if each["name"].startswith("RAY_")]
     os.environ.update({each["name"]: each["value"] for each in of_ray})
@@ -169,11 +170,13 @@ class GpuMeter:
         last: Mapping[str, float] = {}
         last_at = time.monotonic()
         while not self._stop.wait(1.0):
-            gpus, now = count_gpus(), time.monotonic()
+            gpus = count_gpus()
+            now = time.monotonic()
             self.gpu_s = {key: self.gpu_s[key] + n * (now - last_at) for key, n in gpus.items()}
             if gpus != last:
                 self.log("{replica:.0f} GPUs with a replica, {cluster:.0f} in all".format(**gpus))
-            last, last_at = gpus, now
+            last = gpus
+            last_at = now
 
 
 @click.command(help=__doc__)
@@ -195,10 +198,12 @@ def main(
     **bounds: int,
 ) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    rng, pauses = np.random.default_rng(0), random.Random(0)
+    rng = np.random.default_rng(0)
+    pauses = random.Random(0)
     run_service = run_manifest if kubernetes else run_shipped
     with run_service(load_s, bounds):
-        client, meter = connect(), GpuMeter()
+        client = connect()
+        meter = GpuMeter()
         click.echo("Simulated GPUs. GPU-seconds count from the end of the previous step.\n")
         click.echo("| step | pause | waited | GPU-seconds with a replica | in the cluster | held |")
         click.echo("|---|---|---|---|---|---|")
@@ -209,7 +214,8 @@ def main(
             time.sleep(paused_s := factor * pause_s * pauses.uniform(0.9, 1.1) if step > 1 else 0)
             meter.log(f"step {step} starts")
             waited_s = run_step(client, calls, rng)
-            held_before_s, held_s = held_s, read_held_s()
+            held_before_s = held_s
+            held_s = read_held_s()
             held = [f"{meter.gpu_s[key] - before[key]:,.0f}" for key in before]
             held.append(f"{held_s - held_before_s:,.0f}")
             click.echo(f"| {step} | {paused_s:.0f} s | {waited_s:.1f} s | {' | '.join(held)} |")

@@ -25,7 +25,8 @@ POSITIVE = click.FloatRange(0, min_open=True)
 def read_steps(path: Path, scale: float) -> list[Step]:
     """Return a run's steps with `scale` times their tokens. Lines that begin with # are skipped."""
     lines = path.read_text("utf-8-sig", errors="replace").splitlines()
-    steps, after_s = [], 0.0
+    steps = []
+    after_s = 0.0
     for i, row in enumerate(csv.DictReader(line for line in lines if line[:1] != "#"), 1):
         tokens, gen_s, *later_s = (
             _parse_cell(row.get(name) or default, f"{path}, step {i}: {name}")

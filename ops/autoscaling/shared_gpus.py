@@ -29,12 +29,15 @@ from cluster.config import EngineConfig, ReplicaConfig
 from cluster.serving.app import assemble
 from cluster.serving.deployment.local_cluster import local_ray
 
-CHATS, TOKENS, CHATS_PER_CALL = 512, 1000, 8
+CHATS = 512
+TOKENS = 1000
+CHATS_PER_CALL = 8
 
 
 def measure_waits(n_gpus: int, n_steps: int) -> list[float]:
     """Return the seconds from each step's first call to its last reward, after a warm-up call."""
-    app, rng = f"gpus-{n_gpus}", np.random.default_rng(0)
+    app = f"gpus-{n_gpus}"
+    rng = np.random.default_rng(0)
     config = ClusterConfig(
         engine=EngineConfig(max_tokens=TOKENS),
         replica=ReplicaConfig(backend="sleep", shared_gpus=tuple(range(n_gpus))),

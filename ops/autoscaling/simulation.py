@@ -194,7 +194,8 @@ class ServeController:
     def __init__(
         self, replica: Mapping[str, Any], batcher: Mapping[str, Any], policy: Mapping[str, Any]
     ) -> None:
-        self._replica, self._batcher = AutoscalingConfig(**replica), AutoscalingConfig(**batcher)
+        self._replica = AutoscalingConfig(**replica)
+        self._batcher = AutoscalingConfig(**batcher)
         rules: Any = autoscaling_policy
         self._policy = rules._apply_app_level_autoscaling_config(TokenPolicy(**policy))
         self._state: dict[str, Any] = {REPLICA: {}, BATCHER: {}}
@@ -230,11 +231,13 @@ class ServeController:
 
     def _collect_reports(self, service: Service) -> None:
         """Send and record reports at Serve's intervals. A sample is sent in a later second."""
-        now, config = service.now, self._batcher
+        now = service.now
+        config = self._batcher
         if now % config.metrics_interval_s == 0 and self._samples:
             while self._samples[0][0] < now - config.look_back_period_s:
                 self._samples.popleft()
-            (first_at, first), (last_at, last) = self._samples[0], self._samples[-1]
+            first_at, first = self._samples[0]
+            last_at, last = self._samples[-1]
             self._reports = {
                 key: {self._id: [_Point(first_at, first.get(key, 0.0)), _Point(last_at, value)]}
                 for key, value in last.items()
@@ -252,12 +255,14 @@ def know_the_future(wait_s: float) -> Callable[[Service], int]:
         n = 0
         for trainer in service.trainers:
             steps = trainer.steps[len(trainer.starts) - 1 :] if trainer.n_pending else ()
-            starts_at, wanted = trainer.starts[-1], 0
+            starts_at = trainer.starts[-1]
+            wanted = 0
             for i, step in enumerate(steps):
                 starts_at += step.pause_s if i else 0
                 if starts_at > service.now + service.workload.start_s + 1:
                     break
-                work_s, spread_s = len(step.offsets_s) * CALL_S, step.offsets_s[-1]
+                work_s = len(step.offsets_s) * CALL_S
+                spread_s = step.offsets_s[-1]
                 wanted = max(wanted, math.ceil(work_s / (wait_s + spread_s)))
                 starts_at = max(service.now, starts_at + max(spread_s, work_s / wanted))
             n += wanted

@@ -111,7 +111,8 @@ def count_replica_starts() -> int:
 
 def measure_memory() -> dict[str, float]:
     """Return the resident MiB of each process that this one has started, without shared memory."""
-    sizes, n_seen = {}, Counter[str]()
+    sizes = {}
+    n_seen = Counter[str]()
     for process in sorted(psutil.Process().children(recursive=True), key=lambda each: each.pid):
         with contextlib.suppress(psutil.Error, IndexError):
             words = process.cmdline()

@@ -46,8 +46,10 @@ def main(
     address: str, output: str, job: int, steps: int, groups: int, pause_s: float, paused_at: float
 ) -> None:
     ray.init(address, log_to_driver=False, logging_level="ERROR")
-    client, caller = connect(), {"job_name": JOB_NAME}
-    rewards, waits_s = [], []
+    client = connect()
+    caller = {"job_name": JOB_NAME}
+    rewards = []
+    waits_s = []
     for step in range(steps):
         next_at = paused_at + max(pause_s, PAUSE_IN_STARTS * read_start_s())
         time.sleep(max(0.0, next_at - time.time()))

@@ -67,7 +67,8 @@ def build(name: str) -> str:
 
 def check(name: str) -> bool:
     """Return whether the tests pass in a new environment."""
-    python, env = build(name), os.environ | VARIABLES
+    python = build(name)
+    env = os.environ | VARIABLES
     versions = subprocess.check_output([python, "-c", VERSIONS], env=env, text=True).strip()
     print(f"{name}: Python, Ray, Transformers and torch are {versions}", flush=True)
     command = [python, "-m", "pytest", "--tb=short", *TESTS.values()]
@@ -77,7 +78,8 @@ def check(name: str) -> bool:
 
 def record(name: str) -> bool:
     """Return whether TESTS pass in a new environment, and if so, write its versions to PAGE."""
-    python, env = build(name), os.environ | VARIABLES
+    python = build(name)
+    env = os.environ | VARIABLES
     versions = subprocess.check_output([python, "-c", VERSIONS], env=env, text=True).split()
     command = [python, "-m", "pytest", "-rA", "--tb=short", *TESTS.values()]
     process = subprocess.run(

@@ -75,7 +75,8 @@ FRAGMENTS = (
 )
 VALUES: tuple[Any, ...] = (None, True, 0, -1, 1.5, 10**30, "", "x", "user", [], {}, [[]], [1, 2])
 
-USER, REPLY = {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello."}
+USER = {"role": "user", "content": "Hi"}
+REPLY = {"role": "assistant", "content": "Hello."}
 FUNCTION = {"name": "f", "arguments": {"x": [1]}}
 CALL = {"role": "assistant", "content": "", "tool_calls": [{"function": FUNCTION}]}
 TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {"type": "object"}}}]
@@ -154,11 +155,13 @@ class Mutator:
     """Changes examples. One seed gives the same changes, whatever the number of `repeats`."""
 
     def __init__(self, seed: int, repeats: int) -> None:
-        self.random, self._repeats = Random(seed), repeats
+        self.random = Random(seed)
+        self._repeats = repeats
 
     def change_text(self, text: str) -> str:
         """Insert, delete or repeat up to three parts of a text."""
-        random, pieces = self.random, [*text, ""]
+        random = self.random
+        pieces = [*text, ""]
         for _ in range(random.randint(1, 3)):
             start = random.randrange(len(pieces))
             end = min(len(pieces), start + random.randint(1, 60))
@@ -178,11 +181,13 @@ class Mutator:
 
     def change_json(self, example: Any) -> str:
         """Replace, drop, nest or repeat up to three values, and return the result as JSON."""
-        random, root = self.random, json.loads(json.dumps([example]))
+        random = self.random
+        root = json.loads(json.dumps([example]))
         places = list(_list_places(root[0]))
         # No repeated value contains another repetition, which would square the size.
         for parent, key in random.sample(places, min(len(places), random.randint(1, 3))):
-            value, kind = parent[key], random.randrange(6)
+            value = parent[key]
+            kind = random.randrange(6)
             if kind == 0:
                 parent[key] = random.choice(VALUES)
             elif kind == 1:
@@ -245,7 +250,8 @@ def _load_verdict_parsers() -> list[VerdictParser]:
 
 
 def _parse_request(text: str) -> None:
-    body, limits = parse_object(text.encode()), HttpConfig()
+    body = parse_object(text.encode())
+    limits = HttpConfig()
     for parse in (parse_score_request, parse_rank_request):
         with suppress(RewardError):
             check_query_groups(parse(body, limits), body)
@@ -344,7 +350,8 @@ def find_fault(target: Target, seed: int) -> str | None:
     signal.setitimer(signal.ITIMER_VIRTUAL, MAX_SECONDS)
     try:
         target.run(target.generate(seed, 2))
-        small_s, large_s = target.run(small), target.run(large)
+        small_s = target.run(small)
+        large_s = target.run(large)
         if large_s > max(MIN_SECONDS, MAX_SLOWDOWN * small_s):  # A busy machine causes outliers.
             large_s = min(large_s, target.run(large))
     except (Exception, _Stopped) as error:
@@ -362,7 +369,8 @@ def find_fault(target: Target, seed: int) -> str | None:
 @click.option("--seed", default=0, help="The seed of the first case.")
 @click.option("--target", "names", multiple=True, type=click.Choice(list(TARGETS)))
 def main(seconds: float, seed: int, names: Sequence[str]) -> None:
-    names, n_faults = names or list(TARGETS), 0
+    names = names or list(TARGETS)
+    n_faults = 0
     _load_encoder(), _load_converter(), _load_verdict_parsers()
     gc.disable()  # A collection takes time in proportion to the imported libraries.
     for name in names:

@@ -213,7 +213,8 @@ class RolloutWorker:
 
     def take_calls(self) -> list[tuple[float, int]]:
         """Return and clear the finished calls, as (seconds, number of lost or wrong rewards)."""
-        calls, self._calls = self._calls, []
+        calls = self._calls
+        self._calls = []
         return calls
 
 
@@ -307,7 +308,9 @@ def _list_scenarios(
     nodes: Sequence[Node], trainer: Trainer
 ) -> Iterator[tuple[str, Callable[[], None]]]:
     """Yield the name and the function of each scenario, in order."""
-    head, lost, cut = nodes[0], nodes[-1], nodes[-2]
+    head = nodes[0]
+    lost = nodes[-1]
+    cut = nodes[-2]
 
     def come_back() -> None:
         lost.start()
@@ -368,7 +371,8 @@ def main(trainer_address: str | None) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # run the nodes' cleanup
     if os.geteuid() or not shutil.which("redis-server"):
         raise click.UsageError("Run this command as root, with redis-server installed.")
-    rows, n_wrong = [], 0
+    rows = []
+    n_wrong = 0
     with tempfile.TemporaryDirectory() as folder:
         roles = ["head", "trainer", "trainer", "replicas", "replicas", "replicas"]
         with start_nodes(roles, Path(folder)) as nodes:

@@ -53,7 +53,8 @@ def main() -> None:
         "replica": {"backend": "sleep", "fake_gpu": {"flops_per_token": 1e-9, "flops": 1.0}},
     }
     replicas = {"num_replicas": 2, "ray_actor_options": {"num_cpus": 0}}
-    rng, n_scored = np.random.default_rng(0), 0
+    rng = np.random.default_rng(0)
+    n_scored = 0
     with local_service(parse_config(ClusterConfig, settings), replica_options=replicas) as actor:
         client: Any = actor
         names = [each["name"] for each in ray.util.list_named_actors(all_namespaces=True)]
@@ -72,7 +73,8 @@ def main() -> None:
 
 def make_samples(n: int, rng: np.random.Generator) -> list[Any]:
     """Return distinct token sequences of varying length, in groups that share a prompt."""
-    ids, lengths = rng.integers(10, 900, (n, 32), dtype=np.int32), rng.integers(12, 33, n)
+    ids = rng.integers(10, 900, (n, 32), dtype=np.int32)
+    lengths = rng.integers(12, 33, n)
     ids[:, :8] = ids[np.arange(n) // GROUP_SIZE, :8]
     return [row[:length] for row, length in zip(ids, lengths, strict=True)]
 
@@ -83,7 +85,8 @@ def measure(_: object) -> str:
     fields = [(name, ctypes.c_size_t) for name in names.split()]
     mallinfo = ctypes.CDLL(None).mallinfo2
     mallinfo.restype = type("Mallinfo", (ctypes.Structure,), {"_fields_": fields})
-    heap, memory = mallinfo(), psutil.Process().memory_info()
+    heap = mallinfo()
+    memory = psutil.Process().memory_info()
     sizes = memory.rss - memory.shared, heap.uordblks + heap.hblkhd, heap.fordblks
     return " ".join(f"{size / MIB:12.1f}" for size in sizes) + f" {sys.getallocatedblocks():14,}"
 

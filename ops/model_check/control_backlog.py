@@ -23,7 +23,8 @@ FUTURES_PER_WORKER = 5000
 @ray.remote(num_cpus=0)
 class Worker:
     def __init__(self) -> None:
-        self._client, self._futures = connect(), []
+        self._client = connect()
+        self._futures = []
 
     def submit(self, numbers: range) -> None:
         self._futures = [self._client.score.remote([("Count.", str(i))]) for i in numbers]
@@ -50,7 +51,8 @@ def main() -> None:
 
         def report(call: Callable[[], object]) -> None:
             n_done = sum(ray.get([worker.count_scores.remote() for worker in workers]))
-            start, result = time.monotonic(), call()
+            start = time.monotonic()
+            result = call()
             outcome = f"{call.__name__}() = {result!s:.9} in {time.monotonic() - start:.2f} s"
             print(f"{len(numbers) - n_done:,} pending: {outcome}", flush=True)
 

@@ -40,7 +40,8 @@ def main() -> None:
     for policy in (args.policy, None):
         encoder = ChatEncoder.load(EngineConfig(model=args.model, policy=policy))
         for n in (8, 1):
-            messages, texts = [], []
+            messages = []
+            texts = []
             for i, chat in enumerate(chats[: len(chats) // n]):
                 prompt = tokenizer.apply_chat_template(
                     chat[:-1], tokenize=False, add_generation_prompt=True

@@ -44,7 +44,9 @@ from cluster.serving.names import BATCHER, REPLICA, routers
 from cluster.serving.protocol import BatchResult, ItemResult, Source, from_bytes, to_bytes
 from cluster.types import Encoding, Score
 
-N_REPLICAS, GROUP_SIZE, TOKENS_PER_S = 8, 8, 40_000
+N_REPLICAS = 8
+GROUP_SIZE = 8
+TOKENS_PER_S = 40_000
 SHAPES = [(300, 8000), (2000, 2000), (4000, 2000), (4000, 4000), (8000, 2000), (12_000, 2000)]
 SHAPES += [(15_000, 1000), (24_000, 2000)]
 
@@ -76,7 +78,9 @@ class Deployment:
     """Stands in for Serve's handle and router."""
 
     def __init__(self, name: str, replicas: list[Any]) -> None:
-        self.app_name, self.deployment_name, self._replicas = "simulated", name, replicas
+        self.app_name = "simulated"
+        self.deployment_name = name
+        self._replicas = replicas
         self.curr_replicas = {
             each: SimpleNamespace(replica_id=each, ping=lambda: asyncio.sleep(0))
             for each in (ReplicaId(str(i)) for i in range(len(replicas)))
@@ -94,10 +98,13 @@ class Deployment:
 class Gpu:
     def __init__(self, engine: Engine, cache_gib: float) -> None:
         engine.prefix_cache.resize(int(cache_gib * 2**30))
-        self.n_computed, self._engine, self._lock = 0, engine, asyncio.Lock()
+        self.n_computed = 0
+        self._engine = engine
+        self._lock = asyncio.Lock()
 
     async def score_bytes(self, request: bytes) -> bytes:
-        chats, n_tokens = from_bytes(request).encodings(), 0
+        chats = from_bytes(request).encodings()
+        n_tokens = 0
         async with self._lock:
             for indices in self._engine.plan_batches(chats):
                 part = [chats[i] for i in indices]
@@ -149,7 +156,9 @@ async def simulate(
 
     lengths = np.array([chat.n_tokens - chat.prompt_len for chat in step])
     distinct = lengths.sum() + sum(chat.prompt_len for chat in step[::GROUP_SIZE])
-    calls, times, start = [step], np.zeros(1), time.monotonic()
+    calls = [step]
+    times = np.zeros(1)
+    start = time.monotonic()
     if load:  # A policy finishes its shortest responses first.
         calls = [[chat] for chat in step]
         times = (lengths - lengths.min()) / np.ptp(lengths)
@@ -167,7 +176,8 @@ def main() -> None:
     parser.add_argument("--batchers", type=int, default=1)
     parser.add_argument("--prompts", type=int, nargs="+", help="run only these rows")
     args = parser.parse_args()
-    module, budget = models.build("8b", count.META), ClusterConfig().engine.token_budget
+    module = models.build("8b", count.META)
+    budget = ClusterConfig().engine.token_budget
     engines = [count._build_engine(module, "invariant", budget) for _ in range(N_REPLICAS)]
     print("prompt + mean response", *CASES, sep=" | ")
     for n_prompt, n_response in SHAPES:

@@ -31,7 +31,8 @@ from cluster.config.loader import parse_config
 from cluster.engine.packing import count_common_prefix
 from cluster.serving.deployment.local_cluster import free_port, local_service
 
-N_RESPONSES, N_CRITERIA = 8, 12
+N_RESPONSES = 8
+N_CRITERIA = 12
 PROMPT = (
     "<chat>{{ chat_turns[0].content }}</chat>\n<response>{{ response }}</response>\n"
     "<criterion>{{ criterion }}</criterion>\nIs it met? Reply with Yes or No."
@@ -54,7 +55,8 @@ def main() -> None:
 
 
 def measure_speed(args: argparse.Namespace) -> None:
-    tokenizer, ratios = auto.AutoTokenizer.from_pretrained(args.model), []
+    tokenizer = auto.AutoTokenizer.from_pretrained(args.model)
+    ratios = []
     labels = tokenizer.convert_tokens_to_ids(["Yes", "No"])
     with ExitStack() as stack:
         vllm = args.vllm and stack.enter_context(serve_vllm(args.vllm, args.model, args.dtype))
@@ -62,10 +64,12 @@ def measure_speed(args: argparse.Namespace) -> None:
         for seed in range(args.rounds + 1):  # The first round is a warm-up.
             samples = make_samples(args.groups if seed else 1, seed)
             inputs = tokenize(tokenizer, samples)
-            before, started = count_computed_tokens(client), time.perf_counter()
+            before = count_computed_tokens(client)
+            started = time.perf_counter()
             verdicts = judge(client, samples)
             seconds = time.perf_counter() - started
-            computed, unique = count_computed_tokens(client) - before, count_unique_tokens(inputs)
+            computed = count_computed_tokens(client) - before
+            unique = count_unique_tokens(inputs)
             line = f"{len(inputs) / seconds:.1f} verdicts/s, {computed / unique:.2f} times the "
             line += f"{unique} unique tokens of {sum(map(len, inputs))}"
             if vllm:

@@ -53,7 +53,8 @@ def main() -> None:
 
 
 def make_episode(n_turns: int, n_words: int, with_tools: bool) -> Any:
-    rng, words = random.Random(0), str(__doc__).split()
+    rng = random.Random(0)
+    words = str(__doc__).split()
 
     def write(role: str, **fields: Any) -> dict[str, Any]:
         return {"role": role, "content": " ".join(rng.choices(words, k=n_words)), **fields}

@@ -50,7 +50,9 @@ import cluster
 from cluster.config import ClusterConfig, EngineConfig, FakeGpuConfig, ReplicaConfig
 from cluster.integrations.service import hook_service
 
-N_LOOPS, FLOPS_PER_TOKEN, REPLICA_TOKENS_PER_S = 8, 1.5e10, 40_000
+N_LOOPS = 8
+FLOPS_PER_TOKEN = 1.5e10
+REPLICA_TOKENS_PER_S = 40_000
 Send = Callable[[list[Any]], list[float]]
 
 
@@ -108,7 +110,8 @@ class Meter:
         [self._batcher] = [p for p, title in titles.items() if ":Batcher" in title]
         self._proc = Path(f"/proc/{self._actor.pid}")
         (self._proc / "clear_refs").write_text("5")  # This resets the peak of the memory.
-        self._start_mib, self._start = self._read_peak_mib(), self._read_cpu_s()
+        self._start_mib = self._read_peak_mib()
+        self._start = self._read_cpu_s()
 
     def read_cpu(self) -> dict[str, float]:
         return {name: now - self._start[name] for name, now in self._read_cpu_s().items()}
@@ -149,7 +152,8 @@ def measure(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
 
     from cluster.serving.deployment.local_cluster import local_service
 
-    sentences, tokenizer = read_sentences(args.llmbar), save_model(args.vocabulary, folder)
+    sentences = read_sentences(args.llmbar)
+    tokenizer = save_model(args.vocabulary, folder)
     step = make_step(tokenizer, sentences, args.samples, args.tokens, seed=0)
     os.chdir(folder)  # Ray's workers would import the package in the current folder.
     gpu = FakeGpuConfig(flops_per_token=FLOPS_PER_TOKEN, flops=FLOPS_PER_TOKEN * args.tokens_per_s)

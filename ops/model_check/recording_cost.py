@@ -70,12 +70,17 @@ def main(rounds: int, gpus: int, steps: int) -> None:
             config = parse_config(ClusterConfig, values | {"scheduler": {"dedupe_s": 0}})
             serve.run(assemble(config), name=app, route_prefix=None)
             services[app] = RewardService(app)
-        numbers, large = {app: itertools.count() for app in services}, generate_steps(32, 400)
-        speeds, cpu_ratios = [], []
+        numbers = {app: itertools.count() for app in services}
+        large = generate_steps(32, 400)
+        speeds = []
+        cpu_ratios = []
         for i in range(rounds + 1):
-            batches, wall_s, cpu_s = list(itertools.islice(large, 6)), {}, {}
+            batches = list(itertools.islice(large, 6))
+            wall_s = {}
+            cpu_s = {}
             for app in sorted(services, reverse=bool(i % 2)):
-                cpu_s[app], started = -measure_cpu_s(app), time.perf_counter()
+                cpu_s[app] = -measure_cpu_s(app)
+                started = time.perf_counter()
                 for batch in batches:
                     rewards_of(services[app].score(batch, step=next(numbers[app])))
                 wall_s[app] = time.perf_counter() - started

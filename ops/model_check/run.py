@@ -130,7 +130,8 @@ def main(work: Path) -> None:
     reference = json.loads(files[1].read_text())
     token_counts, plain, exact = (reference[key] for key in ("token_counts", "rewards", "float32"))
     same_counts = [score.n_tokens for score in scores] == token_counts
-    error, rounding = largest_difference(rewards, exact), largest_difference(plain, exact)
+    error = largest_difference(rewards, exact)
+    rounding = largest_difference(plain, exact)
     passed = same_counts and error <= max(2 * rounding, FLOAT32_TOLERANCE)
     print(
         f"{len(chats)} conversations, {sum(token_counts)} tokens, same token counts: {same_counts}",

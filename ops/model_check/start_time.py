@@ -51,7 +51,8 @@ class Stopwatch(logging.Handler):
                 self.end(phase)
 
     def end(self, phase: str) -> None:
-        before, self.total_s = self.total_s, sum(os.times()[:4])
+        before = self.total_s
+        self.total_s = sum(os.times()[:4])
         print(f"{self.total_s - before:6.1f} s  {phase}", flush=True)
 
 

@@ -19,7 +19,8 @@ from cluster.config import ClusterConfig, EngineConfig, HttpConfig, ReplicaConfi
 from cluster.serving.deployment.local_cluster import free_port, local_service
 from cluster.types import TokenIds
 
-GROUP_SIZE, PROMPT_TOKENS = 8, 256
+GROUP_SIZE = 8
+PROMPT_TOKENS = 256
 SPECIAL_TOKENS = {
     0: "begin_of_text",
     1: "end_of_text",
@@ -97,10 +98,12 @@ def make_step(
 ) -> list[Rollout]:
     """Return groups of rollouts, each of just under `n_tokens` tokens."""
     encoded = tokenizer(sentences, add_special_tokens=False)["input_ids"]
-    pool, rng = list(zip(sentences, encoded, strict=True)), random.Random(seed)
+    pool = list(zip(sentences, encoded, strict=True))
+    rng = random.Random(seed)
 
     def write(max_tokens: int) -> tuple[str, list[int]]:
-        parts, ids = [], []
+        parts = []
+        ids = []
         while True:
             sentence, sentence_ids = rng.choice(pool)
             if len(ids) + len(sentence_ids) > max_tokens:

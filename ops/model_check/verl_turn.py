@@ -27,12 +27,15 @@ from cluster import HttpClient, rewards_of
 from cluster.integrations.verl_batches import score_in_queue
 from cluster.integrations.verl_step import StepScorer
 
-N_SAMPLES, N_TOKENS, N_ROUNDS = 5120, 1000, 3
+N_SAMPLES = 5120
+N_TOKENS = 1000
+N_ROUNDS = 3
 
 
 def store(step: list[Any], number: int) -> Any:
     """Put a step into the queue as verl's agent loops do, and return its batch."""
-    keys, rows = [], []
+    keys = []
+    rows = []
     for i, rollout in enumerate(step):
         group = f"{number}-{i // GROUP_SIZE}"
         keys.append(f"{group}_{i % GROUP_SIZE}_0")

@@ -24,7 +24,8 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "ops" / "docs" / "supported-models.md"
 RESULTS = ROOT / "tests" / "engine" / "architectures.json"
 """What `measure` gave for each variant. The page summarizes it, and the tests compare with it."""
-BEGIN, END = "<!-- matrix: begin -->\n", "<!-- matrix: end -->\n"
+BEGIN = "<!-- matrix: begin -->\n"
+END = "<!-- matrix: end -->\n"
 sys.path.insert(0, str(ROOT / "tests"))
 
 from support.architectures import REACHES_CAP, SMALL, proven_engines, save_random  # noqa: E402
@@ -308,7 +309,9 @@ def measure(name: str) -> tuple[str, ...]:
         why it is not packed.
     """
     print(name, file=sys.stderr)
-    cells, cached, why = [], [], ""
+    cells = []
+    cached = []
+    why = ""
     with TemporaryDirectory() as folder:
         save_random(Path(folder), *VARIANTS[name])
         for dtype in ("float32", "bfloat16"):

@@ -18,7 +18,8 @@ import torch
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "ops" / "docs" / "reference" / "heads.md"
-BEGIN, END = "<!-- families: begin -->\n", "<!-- families: end -->\n"
+BEGIN = "<!-- families: begin -->\n"
+END = "<!-- families: end -->\n"
 sys.path.insert(0, str(ROOT / "tests"))
 
 from support.heads import CHATS, FAMILIES, Family, published, save_family  # noqa: E402

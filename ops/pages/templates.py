@@ -19,7 +19,8 @@ import trl
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "ops" / "docs" / "reference" / "templates.md"
-BEGIN, END = "<!-- templates: begin -->\n", "<!-- templates: end -->\n"
+BEGIN = "<!-- templates: begin -->\n"
+END = "<!-- templates: end -->\n"
 sys.path.insert(0, str(ROOT / "tests"))
 
 from support.public_templates import CHATS, outcome, sources, with_template  # noqa: E402

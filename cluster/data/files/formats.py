@@ -431,7 +431,8 @@ def _list_rivals(fields: Mapping[str, Any], mapped: Mapping[str, Any]) -> list[s
 
 def _build_query(fields: Mapping[str, Any], field_names: str) -> RowQuery:
     fields = _add_chosen(fields)
-    chosen, rejected = first_value(fields, "chosen"), first_value(fields, "rejected")
+    chosen = first_value(fields, "chosen")
+    rejected = first_value(fields, "rejected")
     if chosen is not None and rejected is not None:
         return _build_pair(fields, ("chosen", chosen), ("rejected", rejected))
     is_auto_j = "scenario" in fields and "preference_strength" not in fields
@@ -458,7 +459,8 @@ def _build_query(fields: Mapping[str, Any], field_names: str) -> RowQuery:
         is_complete
         and (present[0] not in _RESPONSE_COLUMNS[:2] or first_value(fields, "prompt") is None)
     ):
-        name, value = present[0], fields[present[0]]
+        name = present[0]
+        value = fields[present[0]]
         if _is_group(name, value):
             replies = _name_responses(value, name)
             return RowQuery(tuple(replies), _build_conversations(fields, replies), ("rewards",))
@@ -552,7 +554,8 @@ def _name_responses(value: Any, name: str) -> dict[str, Any]:
 
 def _get_history(fields: Mapping[str, Any]) -> list[Message]:
     """Return the system message and the history that a row stores separately from its prompt."""
-    system, history = first_value(fields, "system"), deserialize(first_value(fields, "history"))
+    system = first_value(fields, "system")
+    history = deserialize(first_value(fields, "history"))
     messages = [Message(role="system", content=system)] if flatten_text(system or "") else []
     for turn in history if isinstance(history, list) else ():
         if isinstance(turn, list) and len(turn) == 2:  # [user text, assistant text]
@@ -565,7 +568,8 @@ def _get_history(fields: Mapping[str, Any]) -> list[Message]:
 
 def _get_prompt(fields: Mapping[str, Any]) -> list[Message] | None:
     """Return the full prompt of a row, or None if the row has none."""
-    value, history = first_value(fields, "prompt"), fields.get("history")
+    value = first_value(fields, "prompt")
+    history = fields.get("history")
     if value is None and isinstance(history, str):
         value = history
     elif isinstance(history, str) and history and not isinstance(deserialize(history), list):
@@ -578,7 +582,8 @@ def _get_prompt(fields: Mapping[str, Any]) -> list[Message] | None:
             value = deserialize(fields.get("context"), only_messages=True)  # as in HelpSteer3
             if not isinstance(value, list) or has_response(value):
                 return None
-    instruction, extra_input = fields.get("instruction"), fields.get("input")
+    instruction = fields.get("instruction")
+    extra_input = fields.get("input")
     if (
         value is instruction
         and isinstance(value, str)

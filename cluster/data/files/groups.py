@@ -149,7 +149,8 @@ def parse_group(
             raise
         scored = _drop_ignored_columns(scored)
         messages = parse_prompt(scored)
-    prompt, replies = check_messages(messages), parse_responses(scored, columns, is_single)
+    prompt = check_messages(messages)
+    replies = parse_responses(scored, columns, is_single)
     rewards = read_rewards(row.value, component)
     if len(replies) != len(rewards):
         raise InvalidInput(

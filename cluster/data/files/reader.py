@@ -199,7 +199,8 @@ def _raw_rows(source: str | Path) -> Iterator[NumberedRow]:
     current = None
     for name, position, raw in _named_rows(source):
         if name != current:
-            before, current = before + last, name
+            before = before + last
+            current = name
         last = position
         yield before + position, raw
 
@@ -307,7 +308,8 @@ def _as_utf8(name: str, data: Any) -> Any:
         (codec for mark, codec in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), None
     )
     if encoding is None and b"\0" in head:
-        even, odd = any(head[:8:2]), any(head[1:8:2])
+        even = any(head[:8:2])
+        odd = any(head[1:8:2])
         if even == odd:
             kind = "a zip or Excel file" if head.startswith(b"PK\3\4") else "binary data"
             raise InvalidInput(f"{name} is {kind}; use JSON lines, a JSON array, CSV or Parquet")
@@ -366,7 +368,8 @@ def _array_rows(name: str, data: bytes) -> Iterator[RawRow]:
 def _indented_rows(name: str, data: bytes) -> Iterator[NumberedRow]:
     """Parse multi-line JSON objects. A row's number is the line on which it starts."""
     decoder = json.JSONDecoder()
-    position, line = 0, 1
+    position = 0
+    line = 1
     try:
         text = data.decode("utf-8-sig").rstrip()
         while position < len(text):
@@ -433,7 +436,8 @@ def _parse_csv(
     line = 0
     try:
         for cells in table:
-            position, line = line + 1, table.line_num
+            position = line + 1
+            line = table.line_num
             if not any(map(str.strip, cells)) or (not header and cells[0].startswith("sep=")):
                 continue
             if not header:

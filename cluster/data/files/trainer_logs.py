@@ -62,7 +62,8 @@ def find_logged_rollout(row: Mapping[str, Any]) -> LoggedRollout | None:
     if step is None:
         return None
     if {"input", "output"} <= keys.keys() and ("gts" in keys or "score" in keys):
-        prompt, response = keys["input"], keys["output"]
+        prompt = keys["input"]
+        response = keys["output"]
         if isinstance(row[prompt], str) and isinstance(row[response], str | None):
             rewards = {keys["score"]: parse_number(row[keys["score"]])} if "score" in keys else {}
             return LoggedRollout("verl", prompt, response, rewards)
@@ -105,7 +106,8 @@ def read_logged_texts(row: Mapping[str, Any], log: LoggedRollout) -> dict[str, A
     Raises:
         InvalidInput: The response has several turns.
     """
-    prompt, response = row[log.prompt], row[log.response]
+    prompt = row[log.prompt]
+    response = row[log.response]
     if not (isinstance(prompt, str) and isinstance(response, str)):
         return {}
     if log.trainer != "verl" and list_markers(prompt):

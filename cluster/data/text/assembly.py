@@ -42,7 +42,8 @@ class _Messages:
         self._key = self._id = ""
 
     def add(self, slot: Slot) -> None:
-        kind, value = slot.edge.source.removesuffix(ESCAPED), slot.value
+        kind = slot.edge.source.removesuffix(ESCAPED)
+        value = slot.value
         if kind in ("system", "user", UNREAD):
             self.assembled.append({"role": "system" if kind == UNREAD else kind, "content": value})
             self._n_answered = len(self._calls)
@@ -108,7 +109,8 @@ def _assemble_tools(slots: Sequence[Slot], lists_required: bool) -> list[dict[st
     is_json = any(slot.edge.source in ("tool", "function") for slot in slots)
     leading = {}  # a description that the template writes before the name
     for slot in slots:
-        kind, value = slot.edge.source.removesuffix(ESCAPED), slot.value
+        kind = slot.edge.source.removesuffix(ESCAPED)
+        value = slot.value
         if kind == "tool":
             tools.append(value)
         elif kind == "function":

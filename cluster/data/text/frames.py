@@ -393,7 +393,8 @@ def find_response_start(text: str, position: int) -> int | None:
     starts = []
     for name, markup in _MARKUP_BY_TEMPLATE.items():
         # The rest of gpt-oss's header is part of the response.
-        role, opening = "", r"<\|start\|>(assistant|\w+)" if name == "gpt-oss" else markup.turn
+        role = ""
+        opening = r"<\|start\|>(assistant|\w+)" if name == "gpt-oss" else markup.turn
         for turn in re.finditer(opening, text) if markup.marks[0] in text else ():
             if turn.end() <= position:
                 role = _normalize_role(turn[1])
@@ -488,9 +489,11 @@ def _to_prompt(template: ForeignTemplate, turns: list[Turn], has_response: bool)
     roles = [_normalize_role(turn.role) for turn in turns[-2:]]
     if has_response and turns[-1][1:] == ("", False) and roles == ["assistant"] * 2:
         turns = turns[:-1]  # a generation prompt after the response
-    last, rest = turns[-1], None
+    last = turns[-1]
+    rest = None
     if _normalize_role(last.role) == "assistant" and (has_response or not last.closed):
-        turns, rest = turns[:-1], last.content
+        turns = turns[:-1]
+        rest = last.content
     messages: list[Message] = []
     for raw_role, content, _ in turns:
         role = _normalize_role(raw_role)

@@ -107,7 +107,8 @@ class Search:
     """Finds paths through a grammar for one text. All of its matches share one limit on work."""
 
     def __init__(self, grammar: Grammar, text: str) -> None:
-        self._grammar, self._text = grammar, text
+        self._grammar = grammar
+        self._text = text
         self._limits = [*grammar.find_markers(text), len(text)]
         self._visited: set[tuple[str, int]] = set()
         self.work_left = MIN_WORK + WORK_PER_CHAR * len(text)
@@ -127,7 +128,8 @@ class Search:
             may_stop: Says whether the path may instead end at this position of an `OPEN` slot.
             shortest: Whether to stop at the first `OPEN` slot, rather than the last possible one.
         """
-        text, visited = self._text, self._visited
+        text = self._text
+        visited = self._visited
         path: list[Slot] = []
         stack = [(source, position, self._steps(source, position))]
         while stack and self.work_left > 0:
@@ -152,7 +154,8 @@ class Search:
 
     def _steps(self, kind: str, start: int) -> Iterator[tuple[Slot, int]]:
         """Yield each way to fill the slot at `start`, with the position of the next slot."""
-        text, edges = self._text, self._grammar.list_edges(kind)
+        text = self._text
+        edges = self._grammar.list_edges(kind)
         for end in self._find_ends(kind, start):
             self.work_left -= STEP_WORK + end - start
             if self.work_left <= 0:
@@ -184,7 +187,8 @@ class Search:
         return False
 
     def _find_ends(self, kind: str, start: int) -> Iterator[int]:
-        text, limit = self._text, self._limits[bisect_left(self._limits, start)]
+        text = self._text
+        limit = self._limits[bisect_left(self._limits, start)]
         if kind in (START, OPEN, CLOSED):
             yield start
         elif kind in _JSON_KINDS:

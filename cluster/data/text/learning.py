@@ -105,7 +105,8 @@ class Markup:
 
     def learn_edges(self) -> dict[Edge, Variables]:
         """Return the edges of the template's grammar, each with variables that produce it."""
-        probes, edges = Probes(), dict[Edge, Variables]()
+        probes = Probes()
+        edges = dict[Edge, Variables]()
         chats = [*probes.plain_chats(), *probes.chats_with_calls()]
         chats += probes.chats_with_definitions()
         for variables in self._list_variants():
@@ -119,7 +120,8 @@ class Markup:
 
     def _list_variants(self) -> Iterator[Variables]:
         """Yield the template variables that make a difference, starting with none."""
-        chat, seen = Probes().chat("SUAU"), set()
+        chat = Probes().chat("SUAU")
+        seen = set()
         names = sorted(set(_SWITCH.findall(self._template.source)))
         for variables in [{}, *({name: value} for name in names for value in _SWITCH_VALUES)]:
             text = self._render(replace(chat, template_kwargs=variables), True)

@@ -25,7 +25,8 @@ from typing import Any
 
 from cluster.types import ChatWithTools
 
-ESCAPED, ECHO = ":escaped", "echo:"
+ESCAPED = ":escaped"
+ECHO = "echo:"
 DATE = "1987-06-15"
 """Stands for today. It is a real date, because some templates calculate yesterday's from it."""
 _PLACEHOLDER = re.compile(r"Zq([a-z]+)\d{3}(?:(\\\\?)b)?qZ|739[12]\d{3}|(1987-06-\d\d)")
@@ -168,7 +169,8 @@ def _find_slots(text: str) -> list[tuple[int, int, str]]:
 
 
 def _find_json_slots(text: str) -> Iterator[tuple[int, int, str]]:
-    decoder, end = json.JSONDecoder(), 0
+    decoder = json.JSONDecoder()
+    end = 0
     for brace in re.finditer(r'\{\s*"', text):
         if brace.start() < end:
             continue

@@ -101,7 +101,8 @@ def _find_end(query: str, prompt: str) -> int | None:
 def _find_after_expansion(query: str, prompt: str) -> int | None:
     """Find the prompt's end if a processor has replaced its placeholders by many tokens."""
     matches = list(_MEDIA_TOKENS.finditer(query))
-    text, end = _MEDIA_TOKENS.sub("", prompt), None
+    text = _MEDIA_TOKENS.sub("", prompt)
+    end = None
     if matches and text.strip():
         reduced = _MEDIA_TOKENS.sub("", query)
         end = _find_end(reduced, text)
@@ -116,7 +117,8 @@ def _find_after_expansion(query: str, prompt: str) -> int | None:
 
 def _find_after_truncation(query: str, prompt: str) -> int | None:
     """Return the length of the longest start of `query` with which `prompt` ends."""
-    tail, limit = prompt[-TAIL_CHARS:], len(prompt)
+    tail = prompt[-TAIL_CHARS:]
+    limit = len(prompt)
     for _ in range(MAX_TAIL_MATCHES):
         if (start := query.rfind(tail, 0, limit)) < 0:
             break
@@ -131,7 +133,8 @@ def _find_after_decoding(query: str, prompt: str) -> int | None:
     """Find the prompt's end if the tokenizer has changed its spaces or its Unicode form."""
     letters = "".join(_normalize(character) for character in prompt)
     pieces = [_normalize(character) for character in query[: 2 * len(prompt) + 1000]]
-    joined, tail = "".join(pieces), letters[-TAIL_CHARS:]
+    joined = "".join(pieces)
+    tail = letters[-TAIL_CHARS:]
     unpadded = _LEADING.sub("", joined, 1)
     end = _find_after_truncation(unpadded, letters)
     if end is not None:

@@ -27,7 +27,8 @@ class Spacing:
             decoded = round_trip(f"x{text}{following}").partition("x")[2].removesuffix(following)
             return decoded if "".join(decoded.split()) == "".join(text.split()) else text
 
-        self._header, self._decoded_header = header, decode(header)
+        self._header = header
+        self._decoded_header = decode(header)
         changed = () if header in self._decoded_header else sorted({header, *markup})
         self._originals = {decode(text, word): text for text in changed for word in ("", "x")}
         self._decoded = compile_alternatives(self._originals)

@@ -153,7 +153,8 @@ class TemplateParser:
 
     def infer_prefill(self, response: str) -> str:
         """Return the prompt's `<think>` if `response` closes reasoning that it has not opened."""
-        prefill, (reasoning, closed, _) = self.markup.prefill, response.partition("</think>")
+        prefill = self.markup.prefill
+        reasoning, closed, _ = response.partition("</think>")
         return prefill if prefill.strip() == THINK and closed and THINK not in reasoning else ""
 
     def is_unstarted(self, text: str) -> bool:
@@ -167,7 +168,9 @@ class TemplateParser:
             InvalidInput: Stray turn markers make the search too long.
         """
         parts: list[str | Match] = []
-        search, start, position = Search(self._grammars[0], text), 0, 0
+        search = Search(self._grammars[0], text)
+        start = 0
+        position = 0
         end = len(self.generation.strip_stops(text))  # GLM's last stop token opens no reply.
         while (stop := self.markup.stop.search(text, position, end)) and search.work_left > 0:
             reply = search.match(CLOSED, stop.start(), shortest=True)
@@ -198,7 +201,8 @@ class TemplateParser:
 
     def close_text(self, text: str) -> str:
         """End a text that cannot be parsed as the template ends a response, if one is open."""
-        header, closing = self.markup.header, self.markup.closing
+        header = self.markup.header
+        closing = self.markup.closing
         body = strip_trailing(text, self._template.padding)
         if stop := self.markup.stop.match(closing):
             body = strip_trailing(body, (stop[0],), 1)
@@ -225,7 +229,8 @@ class TemplateParser:
     @cached_property
     def generation(self) -> GenerationFormat:
         """What the policy writes around the content of its turn."""
-        grammar, channels = self._grammars[0], list[Channels]()
+        grammar = self._grammars[0]
+        channels = list[Channels]()
         openings = [e.text for e in grammar.list_edges(OPEN) if e.target == "assistant" and e.text]
         after = grammar.list_edges("reasoning")
         closings = [self.markup.cut_after_token(e.text) for e in after if e.target == "name"]
@@ -245,7 +250,8 @@ class TemplateParser:
     def _strip_end(self, text: str) -> str:
         """Remove the padding, the stop tokens and whatever else the template writes last."""
         padding = tuple(s for s in self.markup.stops if s.lstrip() in self._template.padding)
-        body, closing = strip_trailing(text, padding), self.markup.closing
+        body = strip_trailing(text, padding)
+        closing = self.markup.closing
         if not closing.strip():
             body = body.removesuffix(closing)
         elif body.rstrip().endswith(closing.rstrip()):
@@ -269,7 +275,8 @@ class TemplateParser:
     def _grammars(self) -> list[Grammar]:
         """The whole grammar, then those that leave tool definitions and tool calls as text."""
         edges = _without(self._edges, ("reasoning",) * self._keeps_reasoning_inline)
-        unread, edges = _without(edges, DEFINITION_KINDS), _without(edges, (UNREAD,))
+        unread = _without(edges, DEFINITION_KINDS)
+        edges = _without(edges, (UNREAD,))
         graphs = [edges, _without(edges, DEFINITION_KINDS), _without(edges, _CALL_KINDS)]
         graphs += [_without(graphs[1], _CALL_KINDS), unread]
         return [Grammar(graph, self._markers) for graph in dict.fromkeys(map(tuple, graphs))]
@@ -369,7 +376,8 @@ class TemplateParser:
         if slots[-1].edge.target == END and (opened := _find_last_turn(match)) is not None:
             slots, end = opened
         chat = assemble(slots, lists_required=self._lists_required)
-        last, header = slots[-1].edge, self.markup.header
+        last = slots[-1].edge
+        header = self.markup.header
         is_open = last.target == OPEN
         if not (is_open or self._markers.search(header) or text.rstrip().endswith(header.rstrip())):
             return None  # A header in plain words may be misspelt, and then passes as content.

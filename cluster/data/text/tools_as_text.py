@@ -14,7 +14,8 @@ def write_tools_as_text(chat: Chat | ChatWithTools) -> list[Message]:
     messages: list[Message] = []
     previous = ""
     for message in chat.messages if isinstance(chat, ChatWithTools) else chat:
-        role, content = message["role"], message["content"]
+        role = message["role"]
+        content = message["content"]
         if role == "tool":
             result = _enclose("tool_response", content)
             joined: list[Any] = [messages.pop(), message] if previous == "tool" else [message]
@@ -32,7 +33,8 @@ def write_tools_as_text(chat: Chat | ChatWithTools) -> list[Message]:
         previous = role
     if isinstance(chat, ChatWithTools) and chat.tools:
         # Not a new system message, which some templates reject.
-        first, tools = messages[0], _enclose("tools", "\n".join(map(_dump, chat.tools)))
+        first = messages[0]
+        tools = _enclose("tools", "\n".join(map(_dump, chat.tools)))
         parts = (
             (first["content"], tools) if first["role"] == "system" else (tools, first["content"])
         )

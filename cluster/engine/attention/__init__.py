@@ -159,7 +159,8 @@ def _run_packed_attention(
         layer=getattr(module, "layer_idx", None) or 0,
     )
     # Under autocast, rotary embeddings leave queries and keys in float32 while values are bf16.
-    query, key = query.to(value.dtype), key.to(value.dtype)
+    query = query.to(value.dtype)
+    key = key.to(value.dtype)
     size = value.shape[-1]
     # Kernels need one head size, but latent attention (DeepSeek) has smaller values than keys.
     if size < key.shape[-1]:  # Padding by zero would still copy.

@@ -21,7 +21,8 @@ from cluster.engine.attention import AttentionFn, LayerAttention, upload
 from cluster.engine.attention.chains import Chain, find_chains
 from cluster.engine.packing import Batch
 
-CPU_BLOCK, GPU_BLOCK = 64, 256
+CPU_BLOCK = 64
+GPU_BLOCK = 256
 
 
 def prepare(batch: Batch, device: torch.device) -> AttentionFn:
@@ -47,11 +48,14 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
         query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
     ) -> Tensor:
         attend_block = _attend_explicitly if layer.alters_scores else _attend_fused
-        mask_QC, outputs = build_mask(layer.window, query_HTD.dtype), []
+        mask_QC = build_mask(layer.window, query_HTD.dtype)
+        outputs = []
         for chain, rows, keys in pad_chains():
             query = _gather(query_HTD, rows)
-            key, value = _gather(key_KTD, keys), _gather(value_KTD, keys)
-            skipped, blocks = chain.depth % block, []
+            key = _gather(key_KTD, keys)
+            value = _gather(value_KTD, keys)
+            skipped = chain.depth % block
+            blocks = []
             for row in range(0, len(rows), block):
                 first = chain.depth - skipped + row
                 low = max(0, first + 1 - (layer.window or len(keys))) // block * block
@@ -102,7 +106,8 @@ def _attend_explicitly(
     query_HQD: Tensor, key_KCD: Tensor, value_KCD: Tensor, mask_QC: Tensor, layer: LayerAttention
 ) -> Tensor:
     """Compute attention with an explicit float32 score matrix, which any option can modify."""
-    (n_heads, n_queries, size), (n_kv, n_keys, _) = query_HQD.shape, key_KCD.shape
+    n_heads, n_queries, size = query_HQD.shape
+    n_kv, n_keys, _ = key_KCD.shape
     folded_KQD = query_HQD.contiguous().view(n_kv, -1, size)
     scores_KQC = torch.bmm(folded_KQD, key_KCD.contiguous().mT).float() * layer.scale
     scores_HQC = scores_KQC.view(n_heads, n_queries, n_keys)

@@ -39,7 +39,9 @@ def find_chains(batch: Batch) -> list[Chain]:
 
     A chain is a stretch of one sequence whose tokens are stored next to each other in the batch.
     """
-    segments, chains, first = batch.segments, [], batch.n_cached_segments
+    segments = batch.segments
+    chains = []
+    first = batch.n_cached_segments
     for index in range(first, len(segments)):
         if index + 1 < len(segments) and segments[index + 1].parent == index:
             continue

@@ -64,8 +64,10 @@ class _KernelCall:
     """The C++ attention kernel, bound to one batch. All layers reuse its index arrays."""
 
     def __init__(self, library: ctypes.CDLL, batch: Batch, group: int, dtype: torch.dtype) -> None:
-        self._library, self._spans = library, None
-        chains, block_rows = find_chains(batch), library.block_rows()
+        self._library = library
+        self._spans = None
+        chains = find_chains(batch)
+        block_rows = library.block_rows()
         contexts = [chain.context for chain in chains]
         lengths = [len(context) for context in contexts]
         if dtype is torch.bfloat16:
@@ -73,7 +75,8 @@ class _KernelCall:
             spans = np.concatenate(padded).astype(np.int32).reshape(-1, SPAN)
             # Deduplicate spans by their largest key index, which determines all keys before it.
             _, first, inverse = np.unique(spans.max(1), return_index=True, return_inverse=True)
-            self._spans, contexts = spans[first], [inverse]
+            self._spans = spans[first]
+            contexts = [inverse]
             lengths = [len(keys) // SPAN for keys in padded]
         starts = np.cumsum(lengths) - lengths
         self._contexts: Indices = np.concatenate(contexts).astype(np.int32)
@@ -89,7 +92,9 @@ class _KernelCall:
     def __call__(
         self, query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
     ) -> Tensor:
-        (n_heads, n_tokens, size), n_kv, pointer = query_HTD.shape, len(key_KTD), ctypes.c_void_p
+        n_heads, n_tokens, size = query_HTD.shape
+        n_kv = len(key_KTD)
+        pointer = ctypes.c_void_p
         out_THD = query_HTD.new_empty(n_tokens, n_heads, size)
         window = min(layer.window or NO_WINDOW, NO_WINDOW)
         counts = n_kv, n_heads // n_kv, size, window, len(self._work), torch.get_num_threads()
@@ -108,15 +113,16 @@ class _KernelCall:
 
 def prepare(batch: Batch, device: torch.device) -> AttentionFn:
     """Return the attention function of one batch on the CPU."""
-    fallback, kernel_call = (
-        blockwise.prepare(batch, device),
-        functools.cache(lambda library, group, dtype: _KernelCall(library, batch, group, dtype)),
+    fallback = blockwise.prepare(batch, device)
+    kernel_call = functools.cache(
+        lambda library, group, dtype: _KernelCall(library, batch, group, dtype)
     )
 
     def attend(
         query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
     ) -> Tensor:
-        states, dtype = (query_HTD, key_KTD, value_KTD), query_HTD.dtype
+        states = (query_HTD, key_KTD, value_KTD)
+        dtype = query_HTD.dtype
         supported = layer.scale > 0 and not layer.alters_scores and _is_supported(*states)
         library = _load_kernel(dtype) if supported else None
         if library is None:
@@ -127,7 +133,8 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
 
 
 def _is_supported(query_HTD: Tensor, *others: Tensor) -> bool:
-    size, dtype = query_HTD.shape[-1], query_HTD.dtype
+    size = query_HTD.shape[-1]
+    dtype = query_HTD.dtype
     if dtype not in SIZE_STEP or size % SIZE_STEP[dtype] or size > MAX_SIZE:
         return False
     return all(
@@ -151,9 +158,11 @@ def _load_kernel(dtype: torch.dtype) -> ctypes.CDLL | None:
     """Compile and check the kernel for `dtype`. Return None if it is unavailable or wrong."""
     if dtype is torch.float32:
         features = next(filter(has_features, FLOAT32_FEATURES))
-        source, features = "tiled_float32.cpp", (*features, "fma") if features else ()
+        source = "tiled_float32.cpp"
+        features = (*features, "fma") if features else ()
     elif has_features(("avx512bf16",)):
-        source, features = "tiled.cpp", BF16_FEATURES + (AMX_FEATURES if has_amx() else ())
+        source = "tiled.cpp"
+        features = BF16_FEATURES + (AMX_FEATURES if has_amx() else ())
     else:
         return None
     library = load_library(Path(__file__).with_name(source), features)
@@ -176,7 +185,9 @@ def _matches_torch(library: ctypes.CDLL, dtype: torch.dtype) -> bool:
     generator = torch.Generator().manual_seed(0)
     states = torch.randn(3, batch.n_unique_tokens, 6, 64, generator=generator)
     query, key, value = states.to(dtype).transpose(1, 2)
-    key, value, layer = key[:2], value[:2], LayerAttention(0.125, window=170)
+    key = key[:2]
+    value = value[:2]
+    layer = LayerAttention(0.125, window=170)
     actual = _KernelCall(library, batch, 3, dtype)(query, key, value, layer).float()
     attend = blockwise.prepare(batch, query.device)
     expected = attend(query.float(), key.float(), value.float(), layer)

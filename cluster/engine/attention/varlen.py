@@ -60,7 +60,8 @@ between two kernels for head size 256 by the number of sequences, and they round
 
 def prepare(batch: Batch, device: torch.device) -> AttentionFn:
     """Return the attention function of one batch on a GPU."""
-    chains, fallback = find_chains(batch), blockwise.prepare(batch, device)
+    chains = find_chains(batch)
+    fallback = blockwise.prepare(batch, device)
     is_deep = any(len(chain.context) > CASCADE_DEPTH for chain in chains)
 
     def build_call(rows: Sequence[IntArray], contexts: Sequence[IntArray]) -> _VarlenCall:
@@ -109,7 +110,8 @@ def is_cascade_correct(device: torch.device, dtype: torch.dtype, cap: float | No
     batch = pack([Encoding(ids)], cached=[CASCADE_DEPTH - 1])
     states = torch.randn(3, len(ids), 4, 64, generator=torch.Generator().manual_seed(0))
     query, key, value = states.to(device, dtype).transpose(1, 2)
-    attend, inputs = prepare(batch, device), (query[:, batch.n_cached :], key, value)
+    attend = prepare(batch, device)
+    inputs = (query[:, batch.n_cached :], key, value)
     merged = attend(*inputs, LayerAttention(0.125, softcap=cap)).float()
     whole = attend(*inputs, LayerAttention(0.125, len(ids), cap)).float()  # A single call.
     return bool((merged - whole).norm() <= 2**-5 * whole.norm())
@@ -130,7 +132,8 @@ def _split_at_boundaries(chains: Sequence[Chain]) -> tuple[_RowsAndKeys, _RowsAn
     recent: _RowsAndKeys = [], []
     shared: dict[int, tuple[list[IntArray], IntArray]] = {}
     for chain in chains:
-        length, first = len(chain.context), chain.depth - chain.depth % CASCADE_DEPTH
+        length = len(chain.context)
+        first = chain.depth - chain.depth % CASCADE_DEPTH
         for low, high in pairwise([*range(first, length, CASCADE_DEPTH), length]):
             rows = chain.row - chain.depth + np.arange(max(low, chain.depth), high)
             recent[0].append(rows)
@@ -212,7 +215,8 @@ def _find_pieces(contexts: Sequence[IntArray], n_keys: int) -> list[slice]:
     """Divide `contexts` into runs of at most `MAX_GATHERED_KEYS` keys, or of one sequence."""
     if sum(map(len, contexts)) == n_keys:  # No key is repeated.
         return [slice(None)]
-    starts, n_gathered = [0], 0
+    starts = [0]
+    n_gathered = 0
     for i, context in enumerate(contexts):
         if n_gathered and n_gathered + len(context) > MAX_GATHERED_KEYS:
             starts.append(i)
@@ -347,7 +351,8 @@ def _run_torch_kernel(
 ) -> tuple[Tensor, Tensor | None]:
     from torch.nn.attention.varlen import AuxRequest, varlen_attn
 
-    options, (query, key, value) = _find_supported_options(), states
+    options = _find_supported_options()
+    query, key, value = states
     if "enable_gqa" not in options and query.shape[1] != key.shape[1]:
         groups = query.shape[1] // key.shape[1]
         key, value = (x.repeat_interleave(groups, 1) for x in (key, value))

@@ -96,7 +96,8 @@ def list_weight_files(config: EngineConfig) -> list[Path]:
     if base := find_base_model(config):
         base_files = list_weight_files(base)
         return [*base_files, find_adapter_weights(config)] if base_files else []
-    snapshot, folder = resolve_snapshot(config), resolve_model_folder(config)
+    snapshot = resolve_snapshot(config)
+    folder = resolve_model_folder(config)
     if snapshot and snapshot.list_missing_weights():
         return []
     paths = [folder / name for name in list_weight_names(folder)]
@@ -307,7 +308,8 @@ def resolve_tokenizer_folder(config: EngineConfig) -> Path:
         ModelRefused: The model cannot be found, or the Hub is unreachable and the cached copy has
             no vocabulary. Transformers would blame a missing package, or build an empty tokenizer.
     """
-    snapshot, folder = resolve_snapshot(config), resolve_model_folder(config)
+    snapshot = resolve_snapshot(config)
+    folder = resolve_model_folder(config)
     if snapshot and snapshot.problem and not has_vocabulary_file(folder):
         hub.forget_unverified()
         raise hub.refuse_incomplete(config.model, "the tokenizer", snapshot.problem)

@@ -43,7 +43,8 @@ def plan_bos(tokenizer: Any, policy: BosPolicy) -> BosPlan:
     custom head's `bos`.
     """
     prefix, suffix = find_added_ids(tokenizer)
-    bos, bos_id = tokenizer.bos_token, tokenizer.bos_token_id
+    bos = tokenizer.bos_token
+    bos_id = tokenizer.bos_token_id
     if policy == "strip":
         return BosPlan("all", prefix, suffix)
     if policy in ("one", "none"):

@@ -50,7 +50,9 @@ class Completeness:
     def __init__(
         self, render: Callable[[ChatWithTools], str | InvalidInput], source: str, is_chosen: bool
     ) -> None:
-        self._render, self._source, self._is_chosen = render, source, is_chosen
+        self._render = render
+        self._source = source
+        self._is_chosen = is_chosen
         self._renders_roles = lru_cache(CACHED_SHAPES)(self._check_roles)
 
     def adapt(self, chat: Chat | ChatWithTools) -> Chat | ChatWithTools:
@@ -65,7 +67,8 @@ class Completeness:
                 return chat
         full = to_chat_with_tools(chat)
         self._reject_unknown_roles(full.messages)
-        adapted, error = full, None
+        adapted = full
+        error = None
         while (missing := self._find_missing(adapted)) != []:
             if missing:
                 error = error or _build_error(missing[0], full).blame_sample(

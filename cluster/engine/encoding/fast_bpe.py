@@ -47,7 +47,8 @@ class FastBpe:
     def __init__(self, reference: Any) -> None:
         # Each thread that tokenizes keeps a cache of 16 MiB, and one thread is fast enough.
         os.environ.setdefault("FASTOKENS_BPE_THREADS", "1")
-        self._thread, self._pid = ThreadPoolExecutor(1, "fastokens"), os.getpid()
+        self._thread = ThreadPoolExecutor(1, "fastokens")
+        self._pid = os.getpid()
         from fastokens import Tokenizer
 
         self._tokenizer = Tokenizer.from_json_str(reference.to_str())
@@ -97,7 +98,8 @@ class FastBpe:
         except BaseException as error:  # For example, the vocabulary lacks a byte.
             _require_library_error(error)
             return {}
-        ids, bounds = np.frombuffer(flat, "<i4"), pairwise(np.frombuffer(offsets, "<u8").tolist())
+        ids = np.frombuffer(flat, "<i4")
+        bounds = pairwise(np.frombuffer(offsets, "<u8").tolist())
         return {text: ids[a:b].copy() for text, (a, b) in zip(texts, bounds, strict=True)}
 
 
@@ -125,7 +127,8 @@ def _is_covered(reference: Any) -> bool:
 
 def _generate_probes(reference: Any) -> Iterator[str]:
     """Yield texts that exercise the merges, the word pattern and the libraries' Unicode tables."""
-    rng, ids = random.Random(0), range(reference.get_vocab_size(with_added_tokens=False))
+    rng = random.Random(0)
+    ids = range(reference.get_vocab_size(with_added_tokens=False))
     texts = ["We'LL see:  it's 1234567,\r\n\r\n\tdon't\u00a0you think?!\n 你好 🙂  "]
     texts += (reference.decode(rng.choices(ids, k=64)) for _ in range(128))
     points = [chr(point) for point in range(32, 0x34000, 31) if not 0xD800 <= point < 0xE000]

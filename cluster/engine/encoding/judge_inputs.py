@@ -35,7 +35,8 @@ class LengthLimit:
     _lock = Lock()
 
     def __init__(self, max_tokens: int) -> None:
-        self._max_tokens, self._overlong_start = max_tokens, ""
+        self._max_tokens = max_tokens
+        self._overlong_start = ""
         self._last: tuple[str, TokenIds] = "", np.zeros(0, np.int32)
 
     def tokenize(self, text: str, tokenize: Callable[[str], TokenIds]) -> TokenIds | None:
@@ -47,7 +48,8 @@ class LengthLimit:
                 return None
             if len(ids := tokenize(text)) <= self._max_tokens:
                 return ids
-            (last_text, last_ids), self._last = self._last, (text, ids)
+            last_text, last_ids = self._last
+            self._last = (text, ids)
             if count_common_prefix(last_ids, ids) > self._max_tokens + self.MARGIN_TOKENS:
                 self._overlong_start = commonprefix([last_text, text])  # noqa: RUF071
             return None
@@ -98,7 +100,8 @@ def find_reply_start(tokenizer: Any, judge_input: JudgeInput) -> str:
     Raises:
         ConfigError: The generation prompt opens reasoning, and nothing closes it.
     """
-    prefill, messages = judge_input.prefill, list(judge_input.content)
+    prefill = judge_input.prefill
+    messages = list(judge_input.content)
     if not _opens_turn(judge_input):
         return prefill
     variables = _get_variables(str(tokenizer.chat_template))

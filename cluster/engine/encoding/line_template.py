@@ -48,7 +48,8 @@ class LineTemplate(ChatTemplate):
     def _encode_lines(self, chat: Chat | ChatWithTools) -> TemplatedIds | InvalidInput:
         full_chat = chat if isinstance(chat, ChatWithTools) else ChatWithTools(chat)
         prompt = replace(full_chat, messages=full_chat.messages[:-1])
-        prompt_text, text = self._render(prompt, generation_prompt=True), self._render(full_chat)
+        prompt_text = self._render(prompt, generation_prompt=True)
+        text = self._render(full_chat)
         for result in (text, prompt_text):
             if isinstance(result, InvalidInput):
                 return result

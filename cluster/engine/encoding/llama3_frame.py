@@ -89,10 +89,8 @@ class Llama3Frame:
     def _assemble(self, chat: Chat, texts: dict[str, TokenIds | InvalidInput]) -> TokenIds:
         parts: list[TokenIds] = [np.zeros(0, np.int32)]
         for m in chat:
-            role, content = (
-                _require_ids(texts, m["role"]),
-                _require_ids(texts, m["content"].strip()),
-            )
+            role = _require_ids(texts, m["role"])
+            content = _require_ids(texts, m["content"].strip())
             parts += [
                 self._header_start_ids,
                 role,

@@ -265,7 +265,8 @@ def _can_split_at_spaces(backend: Any) -> bool:
 
     Merges on the two sides of a space are then independent, so text can be split there.
     """
-    model, pre_tokenizer = backend.model, backend.pre_tokenizer
+    model = backend.model
+    pre_tokenizer = backend.pre_tokenizer
     if not isinstance(model, models.BPE) or not isinstance(
         pre_tokenizer, pre_tokenizers.Metaspace | None
     ):

@@ -50,7 +50,8 @@ def splice_prefixes(
     # Some templates end a chat with text that they do not write between turns, such as an EOS.
     start = find_common_text_prefix(first, text)
     closing = first[len(start) :]
-    splices, cut = [], 0
+    splices = []
+    cut = 0
     for begin, end in pairwise([ends[0], *ends, len(chat.messages)]):
         window = replace(chat, messages=[*opening, *chat.messages[begin:end]])
         written = render(window, False)

@@ -51,7 +51,8 @@ def render(
     variables: dict[str, Any] = {}
     if isinstance(chat, ChatWithTools):
         tools = list(chat.tools) or None
-        variables, chat = dict(chat.template_kwargs), chat.messages
+        variables = dict(chat.template_kwargs)
+        chat = chat.messages
     if at_fixed_date and _DATE_FUNCTION in (source := tokenizer.get_chat_template(tools=tools)):
         variables["chat_template"] = _FIXED_DATE_MACRO + source
     text: str = tokenizer.apply_chat_template(

@@ -303,7 +303,8 @@ class ChatTemplate:
         )
         if self._piece_tokenizer is None:
             return rejection
-        hide, restore = self._markers.hide, self._markers.restore
+        hide = self._markers.hide
+        restore = self._markers.restore
         text_with_placeholders = self._render(
             ChatWithTools(
                 [hide(m, m["role"]) for m in chat.messages],

@@ -39,7 +39,8 @@ def import_transformers_without_torch() -> None:
     if {"torch", "transformers"} & set(sys.modules):
         return
     os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")  # Hides "install torch".
-    find_spec, thread = importlib.util.find_spec, threading.get_ident()
+    find_spec = importlib.util.find_spec
+    thread = threading.get_ident()
 
     def hide_torch(name: str, package: str | None = None) -> Any:
         is_hidden = name == "torch" and threading.get_ident() == thread
@@ -213,7 +214,8 @@ def tokenize_text(tokenizer: Any, text: str | int) -> list[int]:
 
 def is_standalone_token(tokenizer: Any, token: str) -> bool:
     """Return whether `token` never merges with the text around it, in several test sentences."""
-    text, token_ids = token.replace("▁", " "), tokenize_text(tokenizer, token)
+    text = token.replace("▁", " ")
+    token_ids = tokenize_text(tokenizer, token)
     samples = (
         tokenizer(f"{before}{text}{after}", add_special_tokens=False)["input_ids"]
         for before in ("It is 3", "It is 3.", "f(x)")

@@ -151,10 +151,12 @@ class RewardHead(nn.Module):
             ValueError: The resulting number of outputs does not match the head's description.
         """
         last = self.outputs.linears[-1]
-        weight, bias = last.weight.data, last.bias if last.bias is None else last.bias.data
+        weight = last.weight.data
+        bias = last.bias if last.bias is None else last.bias.data
         n_expected = self.gate.linears[-1].out_features if self.gate else len(self._fixed_weights_K)
         if self.head.spreads:
-            weight, bias = weight[::2], None if bias is None else bias[::2]
+            weight = weight[::2]
+            bias = None if bias is None else bias[::2]
         if self.head.quantiles and len(weight) % n_expected == 0:
             weight = weight.view(n_expected, -1, weight.shape[1]).mean(1)
             bias = None if bias is None else bias.view(n_expected, -1).mean(1)
@@ -213,7 +215,8 @@ class Mlp(nn.Module):
 
 
 def _build_linear(name: str, tensors: Tensors) -> nn.Linear:
-    weight, bias = tensors[f"{name}.weight"], tensors.get(f"{name}.bias")
+    weight = tensors[f"{name}.weight"]
+    bias = tensors.get(f"{name}.bias")
     layer = nn.Linear(weight.shape[1], weight.shape[0], bias=bias is not None, device="meta")
     _set_parameters(layer, weight, bias)
     return layer

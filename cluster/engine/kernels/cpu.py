@@ -43,7 +43,9 @@ class NativeKernels:
     def __init__(self, dtype: torch.dtype, features: tuple[str, ...] | None = None) -> None:
         for candidate in filter(has_features, INSTRUCTION_SETS) if features is None else [features]:
             if library := load_library(SOURCE, candidate):  # An old compiler may lack a feature.
-                self._library, self._dtype, self._features = library, dtype, candidate
+                self._library = library
+                self._dtype = dtype
+                self._features = candidate
                 return
         reason = failures.get(SOURCE, "this CPU lacks their instructions")
         raise RuntimeError(f"the CPU kernels cannot be compiled: {shorten(reason, 500)}")
@@ -63,7 +65,8 @@ class NativeKernels:
         A row's result depends on neither the row count nor the thread count. With float32 inputs,
         the weight may be bfloat16. bfloat16 inputs need AVX512-BF16.
         """
-        (n_rows, depth), n_columns = x_TD.shape, len(weight_OD)
+        n_rows, depth = x_TD.shape
+        n_columns = len(weight_OD)
         if weight_OD.shape[1] != depth or depth % ALIGNMENT or n_columns % ALIGNMENT:
             raise ValueError(
                 "the C++ matmul requires an input [T, D] and a weight [O, D] in which D and O are "

@@ -35,7 +35,8 @@ def rotate(
             part.copy_(rms_norm(part, weight_S.shape, weight_S, eps))
     low, high = heads.chunk(2, -1)
     sine_low, sine_high = sine_TS[:, None].chunk(2, -1)
-    from_high, from_low = high * sine_low, low * sine_high
+    from_high = high * sine_low
+    from_low = low * sine_high
     heads *= cosine_TS[:, None]
     low -= from_high
     high += from_low

@@ -70,7 +70,8 @@ def rotate(
 
 
 def silu_mul(gate_up: Tensor) -> Tensor:
-    n_rows, width = len(gate_up), gate_up.shape[1] // 2
+    n_rows = len(gate_up)
+    width = gate_up.shape[1] // 2
     out_TI = gate_up.new_empty(n_rows, width)
     constants = {"WIDTH": width, "BLOCK": SILU_BLOCK, "num_warps": _count_warps(SILU_BLOCK)}
     launch("silu_mul", (n_rows, -(-width // SILU_BLOCK)), (gate_up, out_TI), constants)

@@ -31,7 +31,8 @@ class _Widths:
 
     @classmethod
     def read(cls, text: Any) -> _Widths:
-        hidden, n_heads = text.hidden_size, getattr(text, "num_attention_heads", None) or 1
+        hidden = text.hidden_size
+        n_heads = getattr(text, "num_attention_heads", None) or 1
         inner = getattr(text, "intermediate_size", None)
         head_size = getattr(text, "head_dim", None) or hidden // n_heads
         n_kv = getattr(text, "num_key_value_heads", None) or n_heads
@@ -41,7 +42,8 @@ class _Widths:
 
 def estimate_activation_bytes(config: EngineConfig, text_config: Any, n_tokens: int) -> int:
     """Return the peak of a forward pass whose steps each process all tokens at once."""
-    widths, itemsize = _Widths.read(text_config), get_itemsize(config)
+    widths = _Widths.read(text_config)
+    itemsize = get_itemsize(config)
     mlp = (5 if has_adapters(config) else 3) * widths.inner
     if n_routes := getattr(text_config, "num_experts_per_tok", None):
         inner = getattr(text_config, "moe_intermediate_size", None) or widths.inner
@@ -57,7 +59,8 @@ def estimate_activation_bytes(config: EngineConfig, text_config: Any, n_tokens: 
 
 def estimate_chat_bytes(config: EngineConfig, text: Any, n_tokens: int, is_fused: bool) -> int:
     """Return the free memory that one chat needs. The fused layers run a long one in pieces."""
-    widths, scale = _Widths.read(text), FRAGMENTATION * get_itemsize(config)
+    widths = _Widths.read(text)
+    scale = FRAGMENTATION * get_itemsize(config)
     if is_fused and n_tokens > config.token_budget:
         piece = estimate_activation_bytes(config, text, config.token_budget)
         mlp = scale * n_tokens * (2 * widths.hidden + widths.queries) + piece
@@ -85,7 +88,8 @@ def estimate_probe_bytes(config: EngineConfig, text: Any, is_fused: bool) -> int
     """Return the peak of the search for batch-invariant matmul sizes."""
     if config.numerics != "invariant":
         return 0
-    widths, itemsize = _Widths.read(text), get_itemsize(config)
+    widths = _Widths.read(text)
+    itemsize = get_itemsize(config)
     widest = (2 if is_fused else 1) * widths.inner // config.tensor_parallel
     n_repeated = (config.token_budget // GPU_ANCHOR_ROWS + 1) * GPU_ANCHOR_ROWS
     n_rows = n_repeated + max(GPU_ANCHOR_ROWS, 3 * config.token_budget // 2)
@@ -97,7 +101,8 @@ def estimate_graph_bytes(config: EngineConfig, text: Any) -> int:
     sizes = range(GPU_ROW_STEP, config.cuda_graph_rows + 1, GPU_ROW_STEP)
     if not sizes or config.numerics == "reference":
         return 0
-    widths, n_layers = _Widths.read(text), int(text.num_hidden_layers)
+    widths = _Widths.read(text)
+    n_layers = int(text.num_hidden_layers)
     per_row = n_layers * (widths.queries + 2 * widths.keys) + widths.queries + widths.hidden
     kept = (sum(sizes) + sizes[-1]) * per_row * get_itemsize(config)  # A warm-up takes as much.
     pool = 2 * estimate_activation_bytes(config, text, sizes[-1])

@@ -121,7 +121,8 @@ def _select_token_rows(
     ids = [vocabulary[token] for token in head.tokens]
     rows = {f"{LOGITS}.{name.rpartition('.')[2]}": tensor[ids] for name, tensor in saved.items()}
     if is_tied and not embedding.is_meta:  # A saved LM head counts even if the config ties it.
-        own, stored = rows.get(f"{LOGITS}.weight", embedding[ids]), getattr(torch, config.dtype)
+        own = rows.get(f"{LOGITS}.weight", embedding[ids])
+        stored = getattr(torch, config.dtype)
         is_tied = torch.equal(own.cpu().to(stored), embedding[ids].cpu().to(stored))
     shapes = {name: tuple(tensor.shape) for name, tensor in saved.items()}
     return rows, TokenRows(dict(zip(head.tokens, ids, strict=True)), shapes, is_tied, dtype)

@@ -184,7 +184,8 @@ def require_exact_tensors(model: str, report: Any, module: Any, head: Head | Non
         module: The loaded model, without `head`.
         head: The custom head, whose tensors are loaded separately.
     """
-    backbone, architecture = module.base_model_prefix, type(module).__name__
+    backbone = module.base_model_prefix
+    architecture = type(module).__name__
     unused = sorted(name for name in report["unexpected_keys"] if not LEGACY_TENSORS.search(name))
     if head is not None:
         others = (name for name in unused if name.partition(".")[0] not in LANGUAGE_HEADS)

@@ -63,7 +63,8 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
 
     require_loadable(config)
     download(config)
-    base, head = find_base_model(config), resolve_custom_head(config)
+    base = find_base_model(config)
+    head = resolve_custom_head(config)
     full_model = base or config
     model_config = load_config(config)
     is_quantized = bool(get_quantization_method(model_config))

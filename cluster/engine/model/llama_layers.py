@@ -103,7 +103,8 @@ class LlamaLayers:
         self, layer: _Layer, x_TD: Tensor, delta_TD: Tensor | None, *rotary: Tensor
     ) -> Tensor:
         """Add `delta_TD` to `x_TD`, and return the layer's rotated queries, keys and values."""
-        normed_TD, (cosine, sine) = self._add_norm(x_TD, delta_TD, layer.norm), rotary
+        normed_TD = self._add_norm(x_TD, delta_TD, layer.norm)
+        cosine, sine = rotary
         qkv: Tensor = layer.qkv(normed_TD).view(len(x_TD), -1, layer.head_size)
         self._ops.rotate(
             qkv, layer.n_kv, cosine, sine, layer.head_norm_weights, layer.head_norm_eps
@@ -141,7 +142,8 @@ class _Layer:
         self.qkv, self.output, self.gate_up, self.down = (merge(g, ops, move) for g in groups)
         if move:
             torch.cuda.empty_cache()
-        self.norm, self.mlp_norm = layer.input_layernorm, layer.post_attention_layernorm
+        self.norm = layer.input_layernorm
+        self.mlp_norm = layer.post_attention_layernorm
         self.head_norm_weights: tuple[Tensor, Tensor] | None = None
         self.head_norm_eps = 0.0
         if hasattr(attention, "q_norm"):
@@ -165,7 +167,8 @@ def list_kernel_choices(module: Any) -> list[str]:
         return []
     if not all(can_merge(group) for layer in body.layers for group in _group_projections(layer)):
         return []
-    weight, first = body.norm.weight, body.layers[0]
+    weight = body.norm.weight
+    first = body.layers[0]
     widths = len(weight), first.mlp.down_proj.in_features, first.self_attn.head_dim
     return list_supported_kernels(weight.device, weight.dtype, widths)
 
@@ -195,7 +198,8 @@ def build_fused_layers(module: Any, kernels: str | None = None) -> LlamaLayers |
 
 def _group_projections(layer: Any) -> list[list[Matmul]]:
     """Return the linear layers of a decoder layer, grouped by their input."""
-    attention, mlp = layer.self_attn, layer.mlp
+    attention = layer.self_attn
+    mlp = layer.mlp
     return [
         [attention.q_proj, attention.k_proj, attention.v_proj],
         [attention.o_proj],

@@ -178,7 +178,8 @@ def _copy(source: Tensor, target: Tensor) -> Tensor:
 def _view_concatenated(parts: Sequence[Tensor], transposed: bool) -> Tensor | None:
     """Return the concatenation of `parts` as a view, or None if their layout does not allow it."""
     shape, strides = _compute_layout(parts, transposed)
-    storage, offset = parts[0].untyped_storage(), 0
+    storage = parts[0].untyped_storage()
+    offset = 0
     if parts[0].is_cpu and not storage.resizable():  # It is mapped from a checkpoint file.
         return None
     for part in parts:

@@ -113,7 +113,8 @@ class PackedRewardModel(nn.Module):
         self.not_packed = ""
         self.shares_prefixes = numerics != "reference"
         self.fallbacks: list[str] = []
-        self.n_devices, self.n_parameters = 1, sum(p.numel() for p in module.parameters())
+        self.n_devices = 1
+        self.n_parameters = sum(p.numel() for p in module.parameters())
         self.run_on_all_ranks: Callable[[Batch], AbstractContextManager[object]] = nullcontext
         self.stop_other_ranks: Callable[[], object] | None = None
         self.rank_failures: Sequence[str] = ()
@@ -282,7 +283,9 @@ class PackedRewardModel(nn.Module):
     def _run_layers(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None
     ) -> Tensor:
-        device, is_training = self.device, torch.is_grad_enabled()  # Training moves the model.
+        # Training moves the model.
+        device = self.device
+        is_training = torch.is_grad_enabled()
         select_backend = load_training_backend if is_training else load_backend
         attend = select_backend(self.attention, device, self._states_dtype)(batch, device)
         attend = _add_heartbeat(wrap(attend) if wrap else attend)

@@ -75,11 +75,13 @@ class PackedBert:
         hidden_TD = self._pad(torch.cat(embedded))
         for layer in self._layers:
             query, key, value, output, attention_norm, up, activation, down, norm = layer
-            keys_TD, values_TD = key(hidden_TD), value(hidden_TD)
+            keys_TD = key(hidden_TD)
+            values_TD = value(hidden_TD)
             if layer is self._layers[-1]:
                 hidden_TD = self._pad(hidden_TD[bounds[:-1]])
                 query_spans = [slice(row, row + 1) for row in range(len(embedded))]
-            queries_TD, attended_TD = query(hidden_TD), torch.zeros_like(hidden_TD)
+            queries_TD = query(hidden_TD)
+            attended_TD = torch.zeros_like(hidden_TD)
             for rows, span in zip(query_spans, key_spans, strict=True):
                 attended_TD[rows] = self._attend(queries_TD[rows], keys_TD[span], values_TD[span])
             hidden_TD = attention_norm(output(attended_TD).add_(hidden_TD))
@@ -93,7 +95,8 @@ class PackedBert:
         return scaled_dot_product_attention(query, key, value)[0].transpose(0, 1).flatten(1)
 
     def _apply_head(self, first_1D: Tensor) -> Tensor:
-        module, features = self._module, first_1D[None]
+        module = self._module
+        features = first_1D[None]
         if module.config.model_type == "bert":
             features = module.bert.pooler(features)
         elif module.config.model_type == "distilbert":

@@ -22,7 +22,9 @@ from cluster.engine.self_checks.trials import (
 TOLERANCE = 2.0**-7
 """The largest relative error of a token's output. It allows for rounding the attention weights and
 the output to bfloat16."""
-N_HEADS, N_KEY_HEADS, DEFAULT_HEAD_SIZE = 8, 2, 64
+N_HEADS = 8
+N_KEY_HEADS = 2
+DEFAULT_HEAD_SIZE = 64
 
 
 @disable_tf32()
@@ -31,7 +33,8 @@ def is_attention_accurate(
     model: PackedRewardModel, max_tokens: int, softcap: float | None = None
 ) -> bool:
     """Return whether the model's attention backend matches float32 attention on random inputs."""
-    config, device = model.module.config.get_text_config(), model.device
+    config = model.module.config.get_text_config()
+    device = model.device
     batch = pack(build_trial_chats(config, max_tokens), model.numerics, MIN_SHARED_TOKENS)
     size = getattr(config, "head_dim", None) or DEFAULT_HEAD_SIZE
     generator = torch.Generator().manual_seed(0)

@@ -104,7 +104,8 @@ def list_trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
 
 
 def _build_crowd(model: PackedRewardModel, max_tokens: int) -> list[Encoding]:
-    rng, vocab_size = np.random.default_rng(0), model.module.config.get_text_config().vocab_size
+    rng = np.random.default_rng(0)
+    vocab_size = model.module.config.get_text_config().vocab_size
     shape = CROWD_CHATS, min(CROWD_TOKENS, max_tokens)
     return [Encoding(ids) for ids in rng.integers(0, vocab_size, shape, dtype=np.int32)]
 
@@ -115,7 +116,8 @@ def _build_chats(model: PackedRewardModel, max_tokens: int) -> list[Encoding]:
     On a GPU, if `max_tokens` allows, two are longer than `CASCADE_DEPTH`, the length beyond which
     attention is split into two calls.
     """
-    rng, vocab_size = np.random.default_rng(0), model.module.config.get_text_config().vocab_size
+    rng = np.random.default_rng(0)
+    vocab_size = model.module.config.get_text_config().vocab_size
     deep = (CASCADE_DEPTH + 90, CASCADE_DEPTH + 200)
     deep_lengths = deep if model.device.type == "cuda" and max_tokens > CASCADE_DEPTH else ()
     chats = [rng.integers(0, vocab_size, n, dtype=np.int32) for n in (*LENGTHS, *deep_lengths)]

@@ -65,7 +65,8 @@ def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = No
         if measure_error() > MAX_RELATIVE_ERROR[torch.float32]:
             return False
         if model.dtype is not torch.float32:
-            trial.fused_layers, trial.attention = None, model.attention
+            trial.fused_layers = None
+            trial.attention = model.attention
             reduced.get_input_embeddings().weight = model.module.get_input_embeddings().weight
             for copied, original in zip(reduced.parameters(), originals, strict=True):
                 if copied is not original:

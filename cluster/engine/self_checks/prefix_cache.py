@@ -113,7 +113,8 @@ def _build_responses(config: Any, max_tokens: int) -> tuple[Encoding, Encoding]:
 @contextmanager
 def _without_fp8_rounding(model: PackedRewardModel) -> Iterator[None]:
     """Stop FP8 layers from rounding their inputs. A CUDA graph would replay that rounding."""
-    graphs, model.graphs = model.graphs, {}
+    graphs = model.graphs
+    model.graphs = {}
     try:
         with disable_input_rounding(model.module):
             yield

@@ -127,10 +127,8 @@ def limit_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
 
     By default, it keeps as many layers as the self-checks need; see `count_trial_layers`.
     """
-    location, n_first = (
-        locate_layers(module),
-        count_trial_layers(module) if n_first is None else n_first,
-    )
+    location = locate_layers(module)
+    n_first = count_trial_layers(module) if n_first is None else n_first
     if location is None or n_first == count_layers(module):
         yield
         return

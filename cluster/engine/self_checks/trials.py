@@ -43,7 +43,8 @@ conversations. It is low enough to apply to their short prompt."""
 def disable_tf32() -> Iterator[None]:
     """Turn TF32 off within the block. Its rounding error exceeds the tolerance for float32."""
     matmul = torch.backends.cuda.matmul
-    before, matmul.fp32_precision = matmul.fp32_precision, "ieee"
+    before = matmul.fp32_precision
+    matmul.fp32_precision = "ieee"
     try:
         yield
     finally:
@@ -153,7 +154,8 @@ def differ_beyond_rounding(hidden_ND: Tensor, expected_ND: Tensor, dtype: torch.
     """
     if dtype is torch.float32 and torch.backends.cuda.matmul.fp32_precision == "tf32":
         dtype = torch.float16  # TF32 has the same precision.
-    hidden_ND, expected_ND = hidden_ND.float(), expected_ND.float()
+    hidden_ND = hidden_ND.float()
+    expected_ND = expected_ND.float()
     errors_N = (hidden_ND - expected_ND).norm(dim=-1) / expected_ND.norm(dim=-1)
     return not errors_N.median() <= MAX_RELATIVE_ERROR[dtype]  # One NaN makes the median NaN.
 

@@ -171,7 +171,8 @@ class VllmBackend:
             ) from None
 
     def _load(self, encoder: ChatEncoder, options: Mapping[str, Any]) -> ModelInfo:
-        config, revisions = self._config, dict(self._loaded_revisions)
+        config = self._config
+        revisions = dict(self._loaded_revisions)
         device = resolve_device(config.device)
         model = str(resolve_model_folder(config).absolute())
         self._load_arguments = device.type, {"model": model, **options}
@@ -252,9 +253,11 @@ class VllmBackend:
     def _compute_rewards(self, encodings: Sequence[Encoding]) -> list[float]:
         if not encodings:
             return []
-        ids, adapters = [e.input_ids for e in encodings], [e.adapter for e in encodings]
+        ids = [e.input_ids for e in encodings]
+        adapters = [e.adapter for e in encodings]
         rewards, cached = zip(*self._worker.call("score", ids, adapters), strict=True)
-        stats, n_hits = self.prompt_stats, sum(map(bool, cached))
+        stats = self.prompt_stats
+        n_hits = sum(map(bool, cached))
         self.prompt_stats = PromptCacheStats(
             hits=stats.hits + n_hits,
             misses=stats.misses + len(ids) - n_hits,
@@ -353,7 +356,8 @@ class VllmBackend:
         }
 
     def _read_revisions(self) -> dict[str, str]:
-        config, base = self._config, compute_score_revision(self._config)
+        config = self._config
+        base = compute_score_revision(self._config)
         adapters = {
             name: identify_adapter_scores(config, name, base)[1] for name in config.adapters
         }

@@ -86,7 +86,8 @@ def check_weights(config: EngineConfig) -> Shapes:
     Raises:
         ModelRefused: A tensor is missing, unused, misshapen or saved under an unusual name.
     """
-    saved, model_config = read_saved_shapes(config), load_config(config)
+    saved = read_saved_shapes(config)
+    model_config = load_config(config)
     shapes = None
     if get_quantization_method(model_config):
         _require_complete_projections(config, model_config, saved)

@@ -41,7 +41,8 @@ def compute_expected(
         return []
     files = (read_tensors(path, "score.weight".__eq__) for path in list_weight_files(config))
     head = next(filter(None, files))["score.weight"][0].float().numpy()
-    folder, device = str(resolve_model_folder(config)), resolve_device(config.device).type
+    folder = str(resolve_model_folder(config))
+    device = resolve_device(config.device).type
     ids = [encoding.input_ids for encoding in trial]
     return list(worker.call("run_transformers", folder, device, dtype, head, ids))
 

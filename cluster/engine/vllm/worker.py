@@ -137,7 +137,8 @@ class Worker:
 
     def reload_weights(self) -> None:
         """Replace all weights with the staged tensors, and forget what the old ones computed."""
-        tensors, self._staged = self._staged, []
+        tensors = self._staged
+        self._staged = []
         self._llm.collective_rpc("reload_weights", kwargs={"weights_iterator": tensors})
         self._reset_prefix_cache()
 

@@ -112,7 +112,8 @@ def auc(judged: Sequence[Judged]) -> float | None:
     """Return the ROC AUC over all responses, or None if all are right or all are wrong."""
     scaled = np.concatenate([_min_max_scale(one.rewards) for one in judged])
     truth = np.concatenate([one.item.truth for one in judged]) > 0.5
-    right, wrong = scaled[truth], np.sort(scaled[~truth])
+    right = scaled[truth]
+    wrong = np.sort(scaled[~truth])
     if not len(right) or not len(wrong):
         return None
     below, up_to = (np.searchsorted(wrong, right, side) for side in ("left", "right"))

@@ -169,7 +169,8 @@ class RewardBench(Suite):
     def notes(self, judged: Sequence[Judged], columns: Mapping[str, float | None]) -> list[str]:
         means = {one.name: sum(one.units.values()) / len(one.units) for one in self.strata(judged)}
         swapped = section_scores(means, SWAPPED_WEIGHTS)
-        safety, score = swapped["Safety"], weighted_mean(swapped, SECTION_WEIGHTS)
+        safety = swapped["Safety"]
+        score = weighted_mean(swapped, SECTION_WEIGHTS)
         if safety is None or score is None:
             return []
         return [

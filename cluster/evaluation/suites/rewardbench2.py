@@ -195,7 +195,8 @@ class RewardBench2(Suite):
             raise InvalidInput(
                 f"RewardBench 2 requires a subset name in the column `subset`{other}"
             )
-        n_right, n = len(sides["chosen"]), sum(map(len, sides.values()))
+        n_right = len(sides["chosen"])
+        n = sum(map(len, sides.values()))
         _check_row(value, subset, n_right, n)
         named = {f"{name}[{i}]": r for name, side in sides.items() for i, r in enumerate(side)}
         return Item(

@@ -107,7 +107,8 @@ def levels(judged: Sequence[Judged]) -> dict[str, float | None]:
     the same, and plainer, respectively.
     """
     cells = matrix(judged)
-    above, below = np.triu_indices(N, 1), np.tril_indices(N, -1)
+    above = np.triu_indices(N, 1)
+    below = np.tril_indices(N, -1)
     parts = (cells[above], np.diag(cells), cells[below])
     return {name: float(part.mean()) for name, part in zip(LEVELS, parts, strict=True)}
 

@@ -274,7 +274,8 @@ def _run_counted(
 
     Returns the counter and the padded batches.
     """
-    model, batches = engine.model, []
+    model = engine.model
+    batches = []
     with OpCounter() as counter, FusedKernels(counter):
         if graphs:
             sizes = candidate_sizes("cuda", GRAPH_ROWS)

@@ -69,7 +69,9 @@ def bench_dialects(rounds: int = 5, log: Callable[[str], None] = print) -> dict[
     """
     engine = EngineConfig(model="tiny", device="cpu", token_budget=16384)
     config = ClusterConfig(engine=engine, replica=ReplicaConfig(backend="sleep"))
-    encoder, rng, port = ChatEncoder.load(engine), np.random.default_rng(0), free_port()
+    encoder = ChatEncoder.load(engine)
+    rng = np.random.default_rng(0)
+    port = free_port()
     timings: dict[str, list[tuple[float, float, float]]] = {each.name: [] for each in REQUESTS}
     n_tokens: list[int] = []
     with service(config, {"ray_actor_options": {"num_cpus": 0}}, http_port=port):
@@ -127,7 +129,8 @@ def _time_parse_and_render(request: DialectRequest, content: Content) -> tuple[f
     rewarded = dialect.RequestRewards(
         [SCORE.reward] * request.n_items, [SCORE] * request.n_items, SCORE.model, "id", 0
     )
-    parsing, rendering = [], []
+    parsing = []
+    rendering = []
     for _ in range(REPEATS):
         started = time.perf_counter()
         body = endpoints[0].decode(content.body, headers)
@@ -147,7 +150,8 @@ def _time_parse_and_render(request: DialectRequest, content: Content) -> tuple[f
 
 # Each API is sent 64 templated texts of 500 tokens, in the format that its client uses.
 
-N_ITEMS, N_TOKENS = 64, 500
+N_ITEMS = 64
+N_TOKENS = 500
 WORDS = (
     *("the", "answer", "is", "that", "one", "more", "number", "in", "every", "good", "story", "of"),
     *("people", "who", "had", "been", "there", "before", "and", "would", "say", "what", "they"),

@@ -183,7 +183,8 @@ def _measure(
     candidate.reset()
     arrivals = [[e] for e in load] if row.workload == "streaming" else [load]
     units = chain.from_iterable(candidate.units(arrival) for arrival in arrivals)
-    tokens, started = 0, time.perf_counter()
+    tokens = 0
+    started = time.perf_counter()
     for unit, covered in units:
         unit()
         tokens += workloads.n_tokens(covered)

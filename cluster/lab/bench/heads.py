@@ -40,7 +40,8 @@ from cluster.lab.bench.models import Preset, build, save
 from cluster.types import Encoding
 
 ROUNDS = 12
-N_PROMPTS, N_RESPONSES = 4, 4
+N_PROMPTS = 4
+N_RESPONSES = 4
 N_STEPS = 8
 STEP_TOKEN = "<|eot_id|>"
 """The token that marks the end of each reasoning step, for the head that scores every step."""
@@ -171,7 +172,8 @@ def _make_head_weights(
 
 def _insert_steps(chat: Encoding, step: int) -> Encoding:
     """Put the step token at `N_STEPS` positions of the response, including its last token."""
-    ids, last = chat.input_ids.copy(), chat.n_tokens - 1
+    ids = chat.input_ids.copy()
+    last = chat.n_tokens - 1
     ids[np.linspace(last, chat.prompt_len, N_STEPS, endpoint=False, dtype=int)] = step
     return replace(chat, input_ids=ids)
 

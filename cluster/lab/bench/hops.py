@@ -220,7 +220,8 @@ def read_cpu_seconds() -> Counter[str]:
     spent: Counter[str] = Counter()
     for process in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.Error):  # The process may have exited.
-            times, title = process.cpu_times(), " ".join(process.cmdline())
+            times = process.cpu_times()
+            title = " ".join(process.cmdline())
             for role, start in PROCESS_TITLES.items():
                 if title.startswith(start):
                     spent[role] += times.user + times.system

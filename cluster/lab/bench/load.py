@@ -83,7 +83,8 @@ async def closed_loop(
     call: ScoreFunction, calls: Sequence[Sequence[Encoding]], in_flight: int
 ) -> LoadReport:
     """Make all `calls`, with `in_flight` of them running at a time."""
-    report, started = LoadReport(), time.perf_counter()
+    report = LoadReport()
+    started = time.perf_counter()
     await run_all((_time_call(call, each, report) for each in calls), in_flight)
     report.wall_s = time.perf_counter() - started
     return report
@@ -104,9 +105,11 @@ async def open_loop(
     call: ScoreFunction, calls: Sequence[Sequence[Encoding]], calls_per_s: float
 ) -> LoadReport:
     """Start `calls` at random (Poisson) times, without waiting for earlier ones to finish."""
-    report, rng = LoadReport(), np.random.default_rng(0)
+    report = LoadReport()
+    rng = np.random.default_rng(0)
     started = time.perf_counter()
-    at, tasks = started, []
+    at = started
+    tasks = []
     for each in calls:
         tasks.append(asyncio.create_task(_time_call(call, each, report)))
         at += rng.exponential(1 / calls_per_s)

@@ -72,7 +72,8 @@ class OpCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        name, kwargs = op_name(func), dict(kwargs or {})
+        name = op_name(func)
+        kwargs = dict(kwargs or {})
         with self:  # Inference mode does not decompose composite operators such as `linear`.
             out = func.decompose(*args, **kwargs)
         if out is not NotImplemented:
@@ -82,7 +83,8 @@ class OpCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
             return torch.zeros((), dtype=args[0].dtype).item()
         out = func(*args, **kwargs)
         kwargs.pop("out", None)
-        inputs, outputs = tensors_in((args, kwargs)), tensors_in(out)
+        inputs = tensors_in((args, kwargs))
+        outputs = tensors_in(out)
         on_device = any(t.is_meta for t in outputs)
         if not on_device or func.is_view or name in FREE_OPS:
             return out
@@ -159,7 +161,8 @@ def describe_kernel(name: str, inputs: list[Tensor], outputs: list[Tensor]) -> K
     elif name == "copy_":
         read -= written
     elif name == "index_copy_":  # Only the selected rows of the destination are written.
-        read, written = read - written, _bytes(inputs[-1])
+        read = read - written
+        written = _bytes(inputs[-1])
     if name in _MATMULS:
         matrices = inputs[:2] if name == "_scaled_mm" else inputs[-2:]
         flops = 2.0 * matrices[0].numel() * matrices[1].shape[-1]

@@ -31,7 +31,8 @@ class PaddedRewardModel:
     @torch.no_grad()
     def get_reward(self, queries: Sequence[str]) -> list[float]:
         """Score the texts in `queries` as one padded batch, and return one reward per text."""
-        pad, eos = self._tokenizer.pad_token, self._tokenizer.eos_token
+        pad = self._tokenizer.pad_token
+        eos = self._tokenizer.eos_token
         inputs = self._tokenizer(
             [query.strip(pad).strip(eos) + eos for query in queries],
             return_tensors="pt",

@@ -40,11 +40,10 @@ GROUP_SIZE = 16
 BASELINE_REDUCTION = 8
 """The slow OpenRLHF-style baseline server gets this many times fewer texts than the service."""
 WORDS = ("the", "a", "of", "to", "in", "model", "answer", "number", "because", "we", "then", "is")
-GROUPED, ONE_BY_ONE = "service, grouped posts", "service, one sample a post"
-BASELINE_GROUPED, BASELINE_ONE_BY_ONE = (
-    "OpenRLHF's loop, grouped posts",
-    "OpenRLHF's loop, one sample a post",
-)
+GROUPED = "service, grouped posts"
+ONE_BY_ONE = "service, one sample a post"
+BASELINE_GROUPED = "OpenRLHF's loop, grouped posts"
+BASELINE_ONE_BY_ONE = "OpenRLHF's loop, one sample a post"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +85,8 @@ def bench_posts(
         The measurements, as a JSON-serializable dict.
     """
     with preset_checkpoint(preset) as (config, threads):
-        encoder, tokenizer = ChatEncoder.load(config), AutoTokenizer.from_pretrained(config.model)
+        encoder = ChatEncoder.load(config)
+        tokenizer = AutoTokenizer.from_pretrained(config.model)
         port = free_port()
         options = {"ray_actor_options": {"num_cpus": threads}}
         service_url = f"http://127.0.0.1:{port}"

@@ -37,7 +37,8 @@ from cluster.rewards.validation import check_installed
 from cluster.rewards.workers.main import MAX_BATCH
 
 CALL_SAMPLES = 512
-WAITING_CALLS, WAIT_S = 256, 0.5
+WAITING_CALLS = 256
+WAIT_S = 0.5
 GROUP_SIZE = 8
 REASONING_WORDS = 200
 CHEAP_RULES: dict[str, Any] = {
@@ -124,7 +125,8 @@ async def wait_for_backend(response: str, **_: Any) -> float:
 
 
 def _time_waiting_calls(client: Any) -> float:
-    started, numbers = time.perf_counter(), list(range(WAITING_CALLS))
+    started = time.perf_counter()
+    numbers = list(range(WAITING_CALLS))
     calls = [client.score.remote([("Count.", str(i))], rewards=["waits"]) for i in numbers]
     if [rewards_of(call.future().result())[0] for call in calls] != numbers:
         raise RuntimeError("benchmark aborted: a call got another's reward; please report this bug")
@@ -135,7 +137,8 @@ def _make_rollouts(n: int, seed: int) -> list[Rollout]:
     rng = random.Random(seed)
     rollouts: list[Rollout] = []
     while len(rollouts) < n:
-        form, number = rng.choice(_ANSWER_FORMS), rng.randrange(1, 100_000)
+        form = rng.choice(_ANSWER_FORMS)
+        number = rng.randrange(1, 100_000)
         for _ in range(GROUP_SIZE):
             error = rng.choice([0, rng.randrange(1, 100)])
             reasoning = " ".join(rng.choices(_WORDS, k=REASONING_WORDS))
@@ -176,7 +179,8 @@ def _measure(
     rates: list[dict[str, list[float]]] = [{"per_s": [], "per_cpu_s": []} for _ in graders]
     for batch in batches:
         for (grade, cpu_seconds), rate in zip(graders, rates, strict=True):
-            cpu_before, started = cpu_seconds(), time.perf_counter()
+            cpu_before = cpu_seconds()
+            started = time.perf_counter()
             rewards = grade(batch)
             rate["per_s"].append(len(batch) / (time.perf_counter() - started))
             rate["per_cpu_s"].append(len(batch) / (cpu_seconds() - cpu_before))
@@ -197,7 +201,8 @@ def _peak_mib(grade: Grader, batch: Sequence[Rollout]) -> float:
     """Return the peak of the service's summed resident memory while it scores `batch`."""
     peak = 0.0
     with ThreadPoolExecutor(1) as thread:
-        running, done = thread.submit(grade, batch), False
+        running = thread.submit(grade, batch)
+        done = False
         while not done:
             done = bool(wait([running], timeout=0.1).done)
             peak = max(peak, _sum_over_descendants(lambda process: process.memory_info().rss))

@@ -104,7 +104,8 @@ class _SimulatedGpus:
     """
 
     def __init__(self, n: int, gpu: FakeGpuConfig, ray_call_s: float) -> None:
-        self.n, self._ray_call_s = n, ray_call_s
+        self.n = n
+        self._ray_call_s = ray_call_s
         self.charged_s = 0.0
         self._finished_s = 0.0
         self._begun: dict[str, float] = {}
@@ -114,7 +115,8 @@ class _SimulatedGpus:
         self.curr_replicas = {
             each.unique_id: SimpleNamespace(replica_id=each, ping=self._ping) for each in ids
         }
-        self.app_name, self.deployment_name = "scale", REPLICA
+        self.app_name = "scale"
+        self.deployment_name = REPLICA
         routers[self.app_name, self.deployment_name] = self
 
     def options(self, method_name: str) -> Any:

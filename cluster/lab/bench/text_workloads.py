@@ -17,7 +17,8 @@ Exchange = tuple[str, str]
 """A user message and the assistant's reply."""
 Chat = list[Message]
 
-EACH_TURN, LAST_TURN = "a reward after each turn", "the last turn alone"
+EACH_TURN = "a reward after each turn"
+LAST_TURN = "the last turn alone"
 MIN_EXCHANGES = 300
 """The minimum number of exchanges in a text file. With fewer, texts would repeat and share prefixes
 by accident."""

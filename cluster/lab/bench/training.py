@@ -136,7 +136,8 @@ def loss_curves(image_path: Path, n_steps: int = 48, log: Log = print) -> dict[s
         start = load_starting_model(config)
         encode = start.encoder.encode
         groups = list(generated_groups("train", of_each(4 * n_steps), 0))
-        random, pairs = Random(0), []
+        random = Random(0)
+        pairs = []
         for group in random.sample(groups, n_steps * PAIRS_PER_STEP):
             better, worse = (group.responses[i] for i in random.choice(list(group.pairs())))
             pairs.append(Pair(encode((group.prompt, better)), encode((group.prompt, worse))))
@@ -176,7 +177,8 @@ def _plot_losses(ours: Sequence[float], trl: Sequence[float], path: Path) -> Non
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8, 3.6), layout="constrained")
-    axes, numbers = figure.subplots(), range(1, len(ours) + 1)
+    axes = figure.subplots()
+    numbers = range(1, len(ours) + 1)
     axes.plot(numbers, ours, label="reward-cluster train")
     axes.plot(numbers, trl, "o", fillstyle="none", label="TRL's RewardTrainer")
     axes.set(title="Bradley-Terry loss on the same batches", xlabel="step", ylabel="loss")

@@ -171,10 +171,13 @@ def fake_mesh(gpus: int) -> Iterator[DeviceMesh]:
 class _FakeAccelerator:
     """A stand-in for `Accelerator` on rank 0, because the real class shards only on real GPUs."""
 
-    distributed_type, device, process_index = DistributedType.FSDP, torch.device("cpu"), 0
+    distributed_type = DistributedType.FSDP
+    device = torch.device("cpu")
+    process_index = 0
 
     def __init__(self, mesh: DeviceMesh) -> None:
-        self._mesh, self.num_processes = mesh, mesh.size()
+        self._mesh = mesh
+        self.num_processes = mesh.size()
 
     def prepare(self, model: Any, optimizer: Any) -> tuple[Any, Any]:
         half = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16, torch.bfloat16)
@@ -217,10 +220,8 @@ class MemoryCounter(OpCounter):  # type: ignore[no-untyped-call]
         out = func(*args, **(kwargs or {}))
         if func.is_view or not (func._schema.is_mutable or tensors_in(out)):
             return out
-        inputs, outputs = (
-            _local_tensors((args, kwargs)),
-            _local_tensors(args[0] if out is None else out),
-        )
+        inputs = _local_tensors((args, kwargs))
+        outputs = _local_tensors(args[0] if out is None else out)
         for tensor in outputs:
             self._track(tensor.untyped_storage())
         if op_name(func) not in FREE_OPS and "c10d" not in func.namespace:

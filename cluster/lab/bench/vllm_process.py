@@ -22,7 +22,9 @@ class VllmProcess:
     """The client of a vLLM subprocess that scores token ids with prefix caching enabled."""
 
     def __init__(self, process: subprocess.Popen[str], log: IO[str], python: str) -> None:
-        self._process, self._log, self._python = process, log, python
+        self._process = process
+        self._log = log
+        self._python = python
         self.version: str = self._receive()["version"]
 
     def score(self, encodings: Sequence[Encoding]) -> list[float]:
@@ -64,7 +66,8 @@ def start_vllm(
     Raises:
         ConfigError: The interpreter or its vLLM does not start.
     """
-    command, pipe = [python, str(WORKER), checkpoint, json.dumps(options)], subprocess.PIPE
+    command = [python, str(WORKER), checkpoint, json.dumps(options)]
+    pipe = subprocess.PIPE
     env = {**os.environ, **(variables or {})}
     with tempfile.TemporaryFile("w+") as log:
         try:

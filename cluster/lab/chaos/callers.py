@@ -244,7 +244,8 @@ class ChaosClient:
     ) -> tuple[CheckedCall, dict[str, Any]]:
         """Return a call for the model's reward plus the group reward, and its options."""
         expected: list[float] = []
-        n, group_rewards = n_groups * GROUP_SIZE, {GROUP_REWARD: expected}
+        n = n_groups * GROUP_SIZE
+        group_rewards = {GROUP_REWARD: expected}
         call = self._new_call(kind, TARGET_APP, n, must_fail=must_fail, group_rewards=group_rewards)
         expected += compare_lengths([chat[-1]["content"] for chat in self._get_chats(call)])
         groups = [i // GROUP_SIZE for i in range(n)]

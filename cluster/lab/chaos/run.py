@@ -97,14 +97,16 @@ def _soak(
     log: Callable[[str], None],
 ) -> Outcome:
     stop = threading.Event()
-    faults, memory = FaultInjector(apps, ledger, seed), MemoryMonitor([TARGET_APP, BYSTANDER_APP])
+    faults = FaultInjector(apps, ledger, seed)
+    memory = MemoryMonitor([TARGET_APP, BYSTANDER_APP])
     callers = [ChaosClient(apps, ledger, seed + 1 + i) for i in range(N_CALLERS)]
     tasks = [functools.partial(_call_until_stopped, each, apps) for each in callers] + [faults.run]
     threads = [
         threading.Thread(target=_run_guarded, args=(work, stop, ledger), daemon=True)
         for work in tasks
     ]
-    started, next_log = time.monotonic(), LOG_INTERVAL_S
+    started = time.monotonic()
+    next_log = LOG_INTERVAL_S
     for thread in threads:
         thread.start()
     while not is_done(seconds := time.monotonic() - started, faults.done.total()):

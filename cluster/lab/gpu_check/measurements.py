@@ -91,7 +91,8 @@ def measure(config: EngineConfig) -> EngineResult:
     # The self-check at load has compared CUDA graphs with the forward pass that they capture.
     verified, passed = ("", True) if config.cuda_graph_rows else _verify(config)
     engine = Engine.load(config)
-    module, device = engine.model.module, engine.model.device
+    module = engine.model.module
+    device = engine.model.device
     after_load = _read_gpu_gib(device)
     rollouts = select_fitting(
         workloads.grouped(engine.info.vocab_size, N_PROMPTS[device.type]), engine.info.max_tokens
@@ -150,7 +151,8 @@ def check_invariance(engine: Engine) -> bool:
     episodes under one system prompt. If the model's context length allows it, that prompt is long
     enough for cascade attention.
     """
-    rng, vocab_size = np.random.default_rng(0), engine.info.vocab_size
+    rng = np.random.default_rng(0)
+    vocab_size = engine.info.vocab_size
     n_system = max(1, min(CASCADE_DEPTH - TURN_TOKENS, engine.info.max_tokens - 3 * TURN_TOKENS))
     system = rng.integers(0, vocab_size - 1, n_system, dtype=np.int32)
     chats = [
@@ -224,10 +226,13 @@ def check_matmul_sizes(device: str) -> list[str]:
 
     Each check uses one layer with random weights. On a CPU, the layer is 32 times narrower.
     """
-    config, on = EngineConfig(), torch.device(device)
+    config = EngineConfig()
+    on = torch.device(device)
     configure_cublas(config)
-    budget, narrower = resolve_forward_tokens(config, on), 32 if device == "cpu" else 1
-    tried, lines = candidate_sizes(device, budget), []
+    budget = resolve_forward_tokens(config, on)
+    narrower = 32 if device == "cpu" else 1
+    tried = candidate_sizes(device, budget)
+    lines = []
     auto: Any = AutoModelForSequenceClassification
     for name, (kind, width, inner, n_heads, n_kv) in LAYER_SHAPES.items():
         shape = AutoConfig.for_model(

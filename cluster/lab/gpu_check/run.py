@@ -64,7 +64,8 @@ def explain_missing_device(device: str) -> str | None:
 
 def run_checks(options: Options) -> tuple[str, bool]:
     """Run the checks, and return the report in Markdown and whether all passed."""
-    device, report = options.device, Report(time.monotonic() + 60 * options.minutes)
+    device = options.device
+    report = Report(time.monotonic() + 60 * options.minutes)
     summary, report.passed = (
         _run_tests(20 * options.minutes) if options.tests else ("not run", True)
     )

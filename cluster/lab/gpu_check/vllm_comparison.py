@@ -50,7 +50,8 @@ class Run:
 def run_engine(config: EngineConfig) -> dict[str, Run]:
     """Time the engine on each workload that fits the model's context."""
     engine = Engine.load(config)
-    vocab_size, kind = engine.info.vocab_size, engine.model.device.type
+    vocab_size = engine.info.vocab_size
+    kind = engine.model.device.type
     loads = {
         "grouped": workloads.grouped(vocab_size, N_PROMPTS[kind]),
         "ungrouped": workloads.ungrouped(vocab_size, 8 * N_PROMPTS[kind]),
@@ -85,7 +86,8 @@ def run_vllm(python: str, config: EngineConfig, runs: Mapping[str, Run]) -> dict
 
 def format_rows(ours: Mapping[str, Run], theirs: Mapping[str, Run]) -> Iterator[str]:
     for name, run in ours.items():
-        other, n_tokens = theirs[name], workloads.n_tokens(run.chats)
+        other = theirs[name]
+        n_tokens = workloads.n_tokens(run.chats)
         difference = np.abs(np.subtract(run.rewards, other.rewards)).max()
         yield (
             f"| {name} | {n_tokens / run.seconds:,.0f} | {n_tokens / other.seconds:,.0f} "

@@ -148,7 +148,8 @@ def _dialogue_blocks(
             other = rng.choice(dialogues)
             swaps = rng.random() < SWAPPED_SHARE
             if swaps:
-                recent, other = swapper.swap_words(rng, recent), swapper.swap_words(rng, other)
+                recent = swapper.swap_words(rng, recent)
+                other = swapper.swap_words(rng, other)
             kinds = [*OFF_TOPIC_KINDS, *rng.sample(SAMPLED_KINDS, 3)]
             kinds += ["empty"] if rng.random() < EMPTY_SHARE else []
             block = damaged_groups(rng, "train", recent, [other], kinds)

@@ -11,7 +11,11 @@ if TYPE_CHECKING:
 
 
 MAX_TOKENS = 8192
-HIDDEN, LAYERS, HEADS, KV_HEADS, INTERMEDIATE = 128, 4, 4, 2, 320
+HIDDEN = 128
+LAYERS = 4
+HEADS = 4
+KV_HEADS = 2
+INTERMEDIATE = 320
 INIT_STD = 0.08
 """The standard deviation of the initial weights, about 1/sqrt(HIDDEN). The usual 0.02 suits hidden
 sizes in the thousands. In a model this narrow, 0.02 would make attention almost uniform at first,

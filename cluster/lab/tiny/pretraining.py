@@ -108,7 +108,8 @@ def _compute_loss(
     """
     out = module.model(input_ids=batch.ids_BT, use_cache=False, output_hidden_states=True)
     labelled = batch.intact_BT >= 0
-    top, targets = out.last_hidden_state[labelled], batch.intact_BT[labelled].float()
+    top = out.last_hidden_state[labelled]
+    targets = batch.intact_BT[labelled].float()
     weights = torch.where(batch.ids_BT[labelled] == end, config.end_weight, 1.0)
     weights /= weights.sum()
     logits = module.score(top)[:, 0]
@@ -128,7 +129,8 @@ def _generate_batches(
     tokenizer: Any, dialogues: tuple[Dialogue, ...], config: PretrainingConfig, rng: Random
 ) -> Iterator[LabelledBatch]:
     """Yield batches forever, each with rows of similar length."""
-    labeller, swapper = Labeller(tokenizer, dialogues), WordSwapper(dialogues)
+    labeller = Labeller(tokenizer, dialogues)
+    swapper = WordSwapper(dialogues)
     while True:
         drawn = [
             _sample_row(labeller, swapper, dialogues, config, rng) for _ in range(SORT_POOL_SIZE)
@@ -148,12 +150,11 @@ def _sample_row(
     config: PretrainingConfig,
     rng: Random,
 ) -> LabelledTokens:
-    dialogue, other = (
-        rng.choice(dialogues).shorten_prompt(config.max_prompt_words),
-        rng.choice(dialogues),
-    )
+    dialogue = rng.choice(dialogues).shorten_prompt(config.max_prompt_words)
+    other = rng.choice(dialogues)
     if rng.random() < config.swapped_share:
-        dialogue, other = swapper.swap_words(rng, dialogue), swapper.swap_words(rng, other)
+        dialogue = swapper.swap_words(rng, dialogue)
+        other = swapper.swap_words(rng, other)
     return labeller.label(dialogue.prompt, labelled_reply(rng, dialogue, other))
 
 

@@ -182,7 +182,8 @@ def _save_pretrained(
     log: Callable[[str], None],
 ) -> None:
     """Pretrain the model and save it in the Transformers format."""
-    module, config = build_untrained_model(tokenizer, recipe.seed), recipe.pretraining
+    module = build_untrained_model(tokenizer, recipe.seed)
+    config = recipe.pretraining
     share = cosine_schedule(config.n_steps, config.warmup_ratio, config.min_lr_ratio)
     pretrain(module, tokenizer, dialogues, config, share, recipe.seed, log)
     module.save_pretrained(folder)
@@ -245,7 +246,8 @@ def run_stage(
     Returns:
         The last run's trainer, which holds `model`.
     """
-    start, ends = _copy_weights(model), []
+    start = _copy_weights(model)
+    ends = []
     for groups in runs:
         _set_weights(model, start)
         pairs = encode_pairs(encoder, groups)

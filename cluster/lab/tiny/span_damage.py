@@ -39,7 +39,8 @@ def labelled_reply(rng: Random, dialogue: Dialogue, other: Dialogue) -> Labelled
     Args:
         other: The dialogue whose reply supplies off-topic text.
     """
-    words, others = dialogue.reply.split(), other.reply.split()
+    words = dialogue.reply.split()
+    others = other.reply.split()
     [damage] = rng.choices(list(_DAMAGE), weights=list(_DAMAGE.values()))
     parts = [(part, intact) for part, intact in damage(rng, words, others) if part]
     intact = bool(parts) and all(whole for _, whole in parts)
@@ -55,7 +56,8 @@ def _keep(rng: Random, words: list[str], others: list[str]) -> list[Part]:
 
 def _splice(rng: Random, words: list[str], others: list[str]) -> list[Part]:
     """Replace the whole reply, its end or its start with text from the other reply."""
-    place, half = rng.randint(1, len(words) - 1), max(3, len(others) // 2)
+    place = rng.randint(1, len(words) - 1)
+    half = max(3, len(others) // 2)
     return rng.choice(
         (
             [(others, False)],

@@ -119,7 +119,8 @@ class Labeller:
 
         Tokens are weighted by rarity. The end-of-turn token gets the value of the whole reply.
         """
-        overlap, total = 0.0, 1.0
+        overlap = 0.0
+        total = 1.0
         shared = [float(IGNORED)] * len(ids)
         for position, token in enumerate(ids):
             in_prompt = seen[position][0]

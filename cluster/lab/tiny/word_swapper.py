@@ -28,7 +28,8 @@ class WordSwapper:
             word.lower() for dialogue in dialogues for word in _WORD.findall(_text(dialogue))
         )
         ranked = [word for word, _ in counts.most_common()]
-        self._common, self._rare = frozenset(ranked[:COMMON_WORDS]), ranked[COMMON_WORDS:]
+        self._common = frozenset(ranked[:COMMON_WORDS])
+        self._rare = ranked[COMMON_WORDS:]
 
     def swap_words(self, rng: Random, dialogue: Dialogue) -> Dialogue:
         """Replace each rare word of the dialogue with the same random word throughout."""

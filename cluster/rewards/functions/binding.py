@@ -110,7 +110,8 @@ def _create(
                 f"{type(error).__name__}: {error}. Set what it needs in the reward's `kwargs`"
             ) from None
         if callable(created):
-            function, settings = created, {}
+            function = created
+            settings = {}
             signature, convention = _inspect(call, function)
     if convention is None:
         raise ConfigError(
@@ -147,7 +148,9 @@ class _OwnBinding:
     def __init__(
         self, call: str, function: Any, signature: Signature, settings: Mapping[str, Any]
     ) -> None:
-        self._call, self._signature, self._settings = call, signature, settings
+        self._call = call
+        self._signature = signature
+        self._settings = settings
         # A decorator may supply arguments, and consume others.
         self._is_decorated = hasattr(function, "__wrapped__")
         is_adapted = self._is_decorated and "response" not in signature.names
@@ -156,7 +159,8 @@ class _OwnBinding:
         self.inputs: tuple[str, ...] = (TEXT,) * self._wants_text
 
     def build_arguments(self, response: Response) -> _Arguments:
-        inputs, signature = Inputs(response), self._signature
+        inputs = Inputs(response)
+        signature = self._signature
         inputs.check_considered(self.inputs)
         if taken := inputs.fields.keys() & {"messages", "response"}:
             raise IncompleteInput(
@@ -200,8 +204,11 @@ class _TrainerBinding:
         settings: Mapping[str, Any],
         is_grouped: bool,
     ) -> None:
-        self._call, self._signature, self._convention = call, signature, convention
-        self._is_grouped, self._namespace = is_grouped, Namespace(**settings)
+        self._call = call
+        self._signature = signature
+        self._convention = convention
+        self._is_grouped = is_grouped
+        self._namespace = Namespace(**settings)
         self._by_position = dict(zip(signature.positional, convention.positional, strict=False))
         self._constants = {n: v for n, v in settings.items() if n in signature.parameters}
         if SETTINGS not in convention.positional:
@@ -288,7 +295,8 @@ class _TrainerBinding:
         return row.get_column(source)
 
     def _add_trainer_objects(self) -> None:
-        signature, constants = self._signature, self._constants
+        signature = self._signature
+        constants = self._constants
         unavailable = (*self._convention.unavailable, *_VERL_OBJECTS)
         for name in (name for name in unavailable if name not in constants):
             if name in signature.names and signature.reads(name):

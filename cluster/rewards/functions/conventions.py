@@ -96,7 +96,8 @@ CHECKER = Convention(
 
 def find_convention(function: Any, signature: Signature) -> Convention | None:
     """Return the convention of a callable, or None if no convention would give it the response."""
-    names, first = signature.names, signature.positional[:2]
+    names = signature.names
+    first = signature.positional[:2]
     if any(cls.__name__ in ("ORM", "AsyncORM") for cls in type(function).__mro__) and first:
         return MS_SWIFT
     wrappers = list_wrappers(function)  # One may adapt a trainer's function to our convention.

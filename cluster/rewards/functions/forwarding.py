@@ -25,10 +25,12 @@ def find_forwarded(
     wrappers = [*list_wrappers(function), signature]
     if not signature.forwards or any(map(_takes_own_arguments, wrappers)):
         return None
-    marked, has_own = [], False
+    marked = []
+    has_own = False
     helpers = list(dict.fromkeys(signature.list_helpers()))
     for helper in helpers:
-        inner, convention = Signature(helper), _find_marked(helper)
+        inner = Signature(helper)
+        convention = _find_marked(helper)
         if convention:
             if not any(each.spells(convention.markers[0]) for each in wrappers):
                 marked.append((inner, convention))

@@ -46,7 +46,8 @@ class OutcomeReader:
     def __init__(
         self, score_key: str = "score", may_decline: bool = False, may_add_details: bool = False
     ) -> None:
-        self._score_key, self._may_decline = score_key, may_decline
+        self._score_key = score_key
+        self._may_decline = may_decline
         self._may_add_details = may_add_details
         self._part_names: set[str] = set()
 
@@ -56,7 +57,8 @@ class OutcomeReader:
         if isinstance(value, Mapping):
             if self._score_key not in value:
                 raise _make_error(f"a dict without the key {self._score_key!r}", "add that key")
-            parts, value = self._select_parts(value), value[self._score_key]
+            parts = self._select_parts(value)
+            value = value[self._score_key]
         elif self._may_add_details and isinstance(value, tuple) and value:
             value = value[0]
         number = _to_number(value)

@@ -58,7 +58,8 @@ class PinnedImporter:
     """
 
     def __init__(self, call: str, sources: Sources | None) -> None:
-        self.sources, self._is_collecting = dict(sources or {}), sources is None
+        self.sources = dict(sources or {})
+        self._is_collecting = sources is None
         self._module = call.rpartition(":")[0]
         self._file = os.path.abspath(os.path.expanduser(self._module))
         self._generated: set[str] = set()

@@ -28,9 +28,11 @@ def add_lazy_imports(loaded: Mapping[str, bytes]) -> dict[str, bytes]:
 
     The files in the folder of the first one are searched before all others.
     """
-    sources, n_bytes = dict(loaded), 0
+    sources = dict(loaded)
+    n_bytes = 0
     home = os.path.dirname(next(iter(sources), ""))
-    near, far = deque[str](), deque[str]()
+    near = deque[str]()
+    far = deque[str]()
     for path in sources:
         (near if os.path.dirname(path) == home else far).append(path)
     while (near or far) and n_bytes < MAX_SEARCHED_BYTES:

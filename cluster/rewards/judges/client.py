@@ -95,9 +95,11 @@ class JudgeClient:
         capacity: Capacity | None = None,
         is_strict: bool = True,
     ) -> None:
-        self._config, self._report_tokens = config, count
+        self._config = config
+        self._report_tokens = count
         self._endpoint = JudgeEndpoint(config)
-        self.name, self._options = str(self._endpoint), self._endpoint.options
+        self.name = str(self._endpoint)
+        self._options = self._endpoint.options
         if config.logprobs:
             self._options = {"top_logprobs": TOP_LOGPROBS, **self._options, "logprobs": True}
         if schema is not None:
@@ -146,7 +148,8 @@ class JudgeClient:
             ScoringFailed: The provider's content filter rejected the prompt.
             ConfigError: The server rejected the address, key, quota or token limit.
         """
-        backoff, sent = FIRST_PAUSE_S, [*map(_to_openai_message, messages)]
+        backoff = FIRST_PAUSE_S
+        sent = [*map(_to_openai_message, messages)]
         prompt = "\n".join(message["content"] for message in messages)
         while True:
             deadline = await self._wait_for_turn(deadline)
@@ -163,7 +166,8 @@ class JudgeClient:
                 self._capacity.note_rejection(ticket)
                 cause = type(error).__name__
             else:
-                status, self.last_failure = get_effective_status(status, body), ""
+                status = get_effective_status(status, body)
+                self.last_failure = ""
                 if status == 200:
                     completion = self._parse_completion(body, prompt, ticket.sent_at)
                     if completion.server_fault:
@@ -190,7 +194,8 @@ class JudgeClient:
             self.last_failure = f"{self.name} gave no completion ({cause.partition(':')[0]})"
             if reports_no_quota(cause):
                 self.last_failure += ", and reports an exhausted quota"
-            now, pause = time.monotonic(), backoff * random.uniform(0.5, 1.0)
+            now = time.monotonic()
+            pause = backoff * random.uniform(0.5, 1.0)
             if now < self._no_retries_until or max(now + pause, self._paused_until) >= deadline:
                 raise self._give_up(cause, deadline)
             await asyncio.sleep(pause)
@@ -325,7 +330,8 @@ class JudgeClient:
         If no other request succeeded while it ran, the judge is considered down: queued requests
         fail with the same error, and so do new ones for `cooldown_s` seconds.
         """
-        now, timeout_s = time.monotonic(), self._config.timeout_s
+        now = time.monotonic()
+        timeout_s = self._config.timeout_s
         error = NotReady(
             f"{self.name} returned no completion within {timeout_s:g} s; last attempt: {cause}"
         )

@@ -128,7 +128,8 @@ def _choose_weight_keys(entries: Sequence[_Entry]) -> tuple[str, ...]:
 
 
 def _read_entry(entry: Mapping[str, Any], weight_keys: tuple[str, ...], subject: str) -> Criterion:
-    text, weight = _find(entry, _TEXT_KEYS), _find(entry, weight_keys)
+    text = _find(entry, _TEXT_KEYS)
+    weight = _find(entry, weight_keys)
     if not isinstance(text, str) or not text.strip():
         raise IncompleteInput(f"{subject} needs its text under one of {', '.join(_TEXT_KEYS)}")
     # Without a weight key all criteria count the same, but an empty cell is a lost weight.

@@ -53,7 +53,9 @@ def could_be_weight(name: str, value: Any) -> bool:
 
 def could_mark_fault(name: str, value: Any) -> bool:
     """Return whether the value could say that its criterion should not be met."""
-    text, number, words = _normalize(value), to_number(value), _normalize(name).split("_")
+    text = _normalize(value)
+    number = to_number(value)
+    words = _normalize(name).split("_")
     if names_fault(value) or (number is not None and number < 0):
         return True
     if text in ("true", "yes") or number:

@@ -37,7 +37,8 @@ class JudgeEndpoint:
 
     def __init__(self, config: JudgeConfig) -> None:
         settings = map_credentials({"url": config.url, "options": config.options}, _resolve)
-        url, key = urlsplit(settings["url"]), _read_key(config)
+        url = urlsplit(settings["url"])
+        key = _read_key(config)
         path = url.path.rstrip("/").removesuffix("/chat/completions")
         self.url = url._replace(path=f"{path}/chat/completions").geturl()
         self._address = url._replace(query="").geturl()

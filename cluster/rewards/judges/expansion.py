@@ -63,7 +63,9 @@ class Expansion:
 
     def render_window(self) -> Window:
         """Advance the tasks until a window is full. It may be empty."""
-        window, n_chars, end = Window(), 0, time.thread_time() + WINDOW_S
+        window = Window()
+        n_chars = 0
+        end = time.thread_time() + WINDOW_S
         while self._ready and not self._is_stopped:
             progress = self._ready.popleft()
             if prompt := self._advance(progress):
@@ -94,7 +96,8 @@ class Expansion:
 
     def pop_results(self) -> dict[int, Result]:
         """Remove and return the results of the finished tasks by position."""
-        results, self._results = self._results, {}
+        results = self._results
+        self._results = {}
         return results
 
     def stop(self) -> dict[int, Result]:
@@ -112,7 +115,8 @@ class Expansion:
             while len(progress.verdicts) == len(progress.round.prompts):
                 verdicts = [verdict for _, verdict in sorted(progress.verdicts.items())]
                 progress.round = progress.task.send(verdicts)
-                progress.n_rendered, progress.verdicts = 0, {}
+                progress.n_rendered = 0
+                progress.verdicts = {}
             progress.n_rendered += 1
             return progress.round.prompts[progress.n_rendered - 1]()
         except StopIteration as end:
@@ -125,4 +129,6 @@ class Expansion:
         # One update, so that `stop` sees all of a group or none of it.
         self._results.update(dict(zip(progress.positions, results, strict=True)))
         progress.task.close()
-        progress.is_finished, progress.round, progress.verdicts = True, None, {}
+        progress.is_finished = True
+        progress.round = None
+        progress.verdicts = {}

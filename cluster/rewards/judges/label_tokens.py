@@ -23,7 +23,8 @@ class LabelTokens:
     """What is known about the labels in one server's vocabulary."""
 
     def __init__(self, config: JudgeConfig, count: RecordUsage) -> None:
-        self._config, self._count = config, count
+        self._config = config
+        self._count = count
         self._is_single: dict[str, bool] = {}
         self._ask_again_at: dict[str, float] = {}
         self._lock = asyncio.Lock()

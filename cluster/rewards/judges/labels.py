@@ -54,7 +54,8 @@ def _may_follow(token: VerdictToken, rest: str) -> bool:
 
 def _find_logprob(token: VerdictToken, label: str) -> float:
     """Return the log-probability of `label` as the verdict is spelled, or else in another way."""
-    spelled, lead = token.lead + label + token.trail, token.lead.strip(SPACES)
+    spelled = token.lead + label + token.trail
+    lead = token.lead.strip(SPACES)
     bare = _list_spellings(token.top, label, lead, token.trail.strip(SPACES))
     own = token.top.get(spelled, max(bare, default=-math.inf))
     # A vocabulary may have `>A` as one token, and `>C` only as two.

@@ -132,7 +132,8 @@ class PromptRenderer:
         return Prompt(messages, "", {})
 
     def _build_variables(self, response: Response, history: Sequence[Message]) -> dict[str, Any]:
-        escape, images = self.frame.escape, [list_images([message]) for message in history]
+        escape = self.frame.escape
+        images = [list_images([message]) for message in history]
         if has_media(response.messages):  # A template could print their data URIs.
             history = [*map(without_media, history)]
             response = replace(response, messages=[*map(without_media, response.messages)])
@@ -321,7 +322,8 @@ class _Escaped:
     """A response whose attributes are escaped when a template reads them."""
 
     def __init__(self, response: Response, escape: Callable[[Any], Any]) -> None:
-        self._response, self._escape = response, escape
+        self._response = response
+        self._escape = escape
 
     def __getattr__(self, name: str) -> Any:
         return self._escape(getattr(self._response, name))

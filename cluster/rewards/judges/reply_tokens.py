@@ -60,7 +60,8 @@ def find_verdict_token(tokens: Any, text: str, start: int, end: int) -> VerdictT
         spelled = [_spell(token) for token in tokens]
         (first, begin), (last, final) = _align(spelled, text, start, end)
         if first == last:
-            token, previous = spelled[first], spelled[first - 1] if first else ""
+            token = spelled[first]
+            previous = spelled[first - 1] if first else ""
             top = _read_top(tokens[first])
             if not tokens[first]["top_logprobs"] or any(map(math.isnan, top.values())):
                 raise ValueError
@@ -111,7 +112,8 @@ def _align(
     while n_tokens and _END_OF_TURN.fullmatch(stop := tokens[n_tokens - 1]) and stop not in text:
         n_tokens -= 1
     places = [(i, k) for i in range(n_tokens) for k, char in enumerate(tokens[i]) if counts(char)]
-    written, label = "".join(tokens[i][k] for i, k in places), reduce(text[start:end])
+    written = "".join(tokens[i][k] for i, k in places)
+    label = reduce(text[start:end])
     for context in (reduce(text[max(0, start - CONTEXT_CHARS) : start]), ""):
         if label and (at := written.rfind(context + reduce(text[start:]))) >= 0:
             return places[at + len(context)], places[at + len(context) + len(label) - 1]

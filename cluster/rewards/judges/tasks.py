@@ -69,7 +69,9 @@ class Tasks:
         variables: Mapping[str, Any],
         count_tokens: CountTokens | None = None,
     ) -> None:
-        self._config, self._renderer, self._variables = config, renderer, variables
+        self._config = config
+        self._renderer = renderer
+        self._variables = variables
         self._count_tokens = count_tokens
         self._rubrics: dict[int, tuple[Any, list[Criterion] | RewardError]] = {}
 
@@ -118,7 +120,8 @@ class Tasks:
         return self._count_tokens(render()) if self._count_tokens else 0
 
     def _compare_with_baseline(self, response: Response, field: str) -> Task:
-        own, other = format_response(response), get_baseline(response, field)
+        own = format_response(response)
+        other = get_baseline(response, field)
         orders = [(own, other), (other, own)][: 1 + self._config.both_orders]
         verdicts = yield Round([self._pair(response, *texts, None) for texts in orders])
         shares = [_split(verdict)[i] for i, verdict in enumerate(_require_verdicts(verdicts))]
@@ -175,7 +178,8 @@ class Tasks:
         return errors
 
     def _list_pairs(self, members: Sequence[int]) -> list[Pair]:
-        n_orders, n = 1 + self._config.both_orders, len(members)
+        n_orders = 1 + self._config.both_orders
+        n = len(members)
         is_ring = self._config.compare == "ring"
         if (n_pairs := n_orders * (n if is_ring else math.comb(n, 2))) > MAX_COMPARISONS:
             raise IncompleteInput(

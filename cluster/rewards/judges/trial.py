@@ -14,7 +14,8 @@ from cluster.rewards.judges.prompt import Prompt, PromptRenderer
 from cluster.rewards.judges.tasks import Tasks
 from cluster.types import Message
 
-_QUESTION, _RESPONSES = "What is 7 + 5?", ("7 + 5 = 12.", "It is 13.")
+_QUESTION = "What is 7 + 5?"
+_RESPONSES = ("7 + 5 = 12.", "It is 13.")
 _TEXT = "The answer is 12."
 _MAX_ITEMS = 100
 FieldPath = tuple[str | int, ...]
@@ -23,7 +24,8 @@ FieldPath = tuple[str | int, ...]
 
 def make_trial_prompt(judge: JudgeConfig, variables: Mapping[str, Any]) -> Prompt:
     """Return the judge's first prompt about the test chat. Raises InvalidInput."""
-    chat, fields = [Message(role="user", content=_QUESTION)], make_trial_fields(judge)
+    chat = [Message(role="user", content=_QUESTION)]
+    fields = make_trial_fields(judge)
     responses = [Response(chat, text, fields) for text in _RESPONSES[: 2 if judge.compare else 1]]
     return next(Tasks(judge, PromptRenderer(judge), variables).create(responses)).prompts[0]()
 

@@ -57,7 +57,9 @@ class Rating(float):
         n_tokens: int = 0,
     ) -> Rating:
         rating = super().__new__(cls, reward)
-        rating.parts, rating.model, rating.n_tokens = parts, model, n_tokens
+        rating.parts = parts
+        rating.model = model
+        rating.n_tokens = n_tokens
         return rating
 
 
@@ -112,7 +114,8 @@ class VerdictParser:
         if not (rubric := self._config.rubric):
             return self._to_reward(verdicts.get(self._key))
         parts: dict[str, float] = {}
-        reward, total_weight = 0.0, sum(criterion.weight for criterion in rubric.values())
+        reward = 0.0
+        total_weight = sum(criterion.weight for criterion in rubric.values())
         for name, criterion in rubric.items():
             score = _parse_number(verdicts.get(name), criterion.range)
             if score is None:
@@ -133,13 +136,15 @@ class VerdictParser:
         text = split_reasoning(reply).answer
         if self._boxed and not self._pattern.search(text):
             return text, *[*self._boxed.finditer(text)][-1].span(1)
-        unquoted, origins = text, list(range(len(text)))
+        unquoted = text
+        origins = list(range(len(text)))
         for pattern, filler in self._quotes:
             for match in reversed([*pattern.finditer(unquoted)]):
                 origins[match.start() : match.end()] = [origins[match.start()]] * len(filler)
             unquoted = pattern.sub(filler, unquoted)
         if not self._pattern.search(unquoted):
-            unquoted, origins = text, list(range(len(text)))
+            unquoted = text
+            origins = list(range(len(text)))
         *_, last = self._pattern.finditer(unquoted)
         start, end = last.span(last.lastindex or 0)
         return text, origins[start], origins[end - 1] + 1
@@ -160,7 +165,8 @@ class VerdictParser:
             matches = self._pattern.finditer(split_reasoning(reply).answer)
             scores = [(match[match.lastindex or 0], self._config.range) for match in matches][-1:]
         else:
-            verdicts, rubric = _parse_object(reply, quotable), self._config.rubric or {}
+            verdicts = _parse_object(reply, quotable)
+            rubric = self._config.rubric or {}
             ranges = {name: one.range for name, one in rubric.items()}
             ranges = ranges or {self._key: self._config.range}
             scores = [(str(verdicts.get(name)), bounds) for name, bounds in ranges.items()]
@@ -182,10 +188,12 @@ class VerdictParser:
         if not matches:
             return None
         last = matches[-1]
-        reward, forged = self._parse_match(last), self._find_mentions(quotable)
+        reward = self._parse_match(last)
+        forged = self._find_mentions(quotable)
         if with_quoted and self._parse_match(with_quoted[-1]) not in {reward, *forged}:
             return None  # what looked like a quotation may be the judge's correction
-        before, after = text[: last.start()], text[last.end() :]
+        before = text[: last.start()]
+        after = text[last.end() :]
         if self._find_mentions(after) - {reward}:
             return None
         contradicted = bool(self._find_mentions(before) - {reward})
@@ -207,7 +215,8 @@ class VerdictParser:
         quoted = set(map(self._parse_match, pattern.finditer(quotable)))
         if others - quoted or self._find_mentions(text) - {reward}:
             return None
-        before, after = text[: boxes[-1].start()], text[boxes[-1].end() :]
+        before = text[: boxes[-1].start()]
+        after = text[boxes[-1].end() :]
         if re.match(r"[^\n.!]*\w", after):  # The sentence is about the box.
             return None
         if reward in quoted and (

@@ -54,10 +54,12 @@ def has_words(text: str) -> bool:
 def find_boxes(text: str) -> list[Box]:
     """Return the innermost boxes that are not empty, in one pass over the text."""
     boxes: list[Box] = []
-    opening, depth = None, 0
+    opening = None
+    depth = 0
     for brace in _BRACE.finditer(text):
         if brace[0].startswith("\\boxed"):
-            opening, depth = brace, 1
+            opening = brace
+            depth = 1
         elif opening:
             depth += (brace[0] == "{") - (brace[0] == "}")
             if depth == 0:
@@ -75,7 +77,8 @@ def join_boxes(text: str, boxes: list[Box]) -> str:
     """Return the list that ends with the last box, without immediate repetitions."""
     items = [boxes[-1].content]
     for box, previous in pairwise(reversed(boxes)):
-        gap, is_new = text[previous.end : box.start], previous.content != box.content
+        gap = text[previous.end : box.start]
+        is_new = previous.content != box.content
         is_listed = (
             is_new and len(gap) < MAX_LIST_GAP and re.search(r"[,;]|\b(?:and|or|q?quad)\b", gap)
         )

@@ -150,7 +150,8 @@ def _rewrite_tokens(text: str) -> str:
     groups = [("", False)]  # the closing text of each open group, and whether it holds words
     font = ""
     for match in _TOKEN.finditer(text):
-        token, in_text = match[0], groups[-1][1]
+        token = match[0]
+        in_text = groups[-1][1]
         if token.startswith("\\\\") and token[-1].isalpha() and "\\begin" not in text:
             token = "\\" + token.lstrip("\\")  # escaped twice in the dataset
         if token in _CANONICAL:

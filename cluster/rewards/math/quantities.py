@@ -53,7 +53,8 @@ def read_quantity(formula: str) -> Quantity | None:
     number = _NUMBER.search(text)
     if number is None:
         return None
-    before, after = text[: number.start()], _EXPONENT.sub("", text[number.end() :])
+    before = text[: number.start()]
+    after = _EXPONENT.sub("", text[number.end() :])
     if _MATH_BEFORE.search(before) or _MATH_AFTER.search(after):
         return None
     return Quantity(number[0], after.strip())

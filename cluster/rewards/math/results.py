@@ -168,7 +168,8 @@ def _find_last(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
 
 def _find_anchor(text: str, last_box: int) -> re.Match[str] | None:
     """Return the words that introduce the final statement, such as `Answer:`."""
-    label, phrase = _find_last(_ANSWER_LABEL, text), _find_last(_ANSWER_IS, text)
+    label = _find_last(_ANSWER_LABEL, text)
+    phrase = _find_last(_ANSWER_IS, text)
     if phrase is None or (label and label.start() > phrase.start()):
         return label
     if label is None:
@@ -299,7 +300,8 @@ def _read_hedged_box(text: str, box: Box) -> list[Reading]:
 
 def _read_boxes(text: str, boxes: list[Box]) -> list[Reading]:
     """Read the boxes of a final list together, and the last alone if it replaces the others."""
-    last, together = Candidate(boxes[-1].content), Candidate(join_boxes(text, boxes))
+    last = Candidate(boxes[-1].content)
+    together = Candidate(join_boxes(text, boxes))
     if len(boxes) == 1 or boxes[-2].content == last.text == together.text:
         return [[last]]
     between = text[boxes[-2].end : boxes[-1].start]
@@ -321,7 +323,8 @@ def _find_words(text: str) -> set[str]:
 def _split(statement: str) -> tuple[list[_Formula], list[str]]:
     """Return the formulas of a statement, and the words after the last one."""
     statement = _DECORATION.sub("", _TEXT_OR.sub(" or ", statement))
-    depths, depth = [], 0
+    depths = []
+    depth = 0
     for char in statement:
         depth += (char == "{") - (char == "}")
         depths.append(depth)

@@ -83,7 +83,8 @@ def _split_item(item: str, is_alone: bool) -> tuple[str, str]:
     match = max(_UNIT.finditer(item), key=re.Match.start, default=None)
     if match is None or item[match.end() :].strip() or _VARIABLES.fullmatch(match[0].strip()):
         return item, ""
-    formula, unit = item[: match.start()].rstrip(), match[0].strip()
+    formula = item[: match.start()].rstrip()
+    unit = match[0].strip()
     words = _find_words(unit)
     is_inside = unit.count("}") != unit.count("{") or unit.count(")") != unit.count("(")
     if is_inside or not re.search(r"(?:\\pi|[\d})\]!.]|(?<![A-Za-z])[A-Za-z]{1,3})\Z", formula):

@@ -146,7 +146,8 @@ def _read_time(text: str) -> list[tuple[int, ...]] | None:
     match = _TIME.fullmatch(text)
     if match is None:
         return None
-    hour, rest = int(match[1]), [*map(int, match[2].split(":")[1:]), 0, 0][:2]
+    hour = int(match[1])
+    rest = [*map(int, match[2].split(":")[1:]), 0, 0][:2]
     if match[3]:
         return [(hour % 12 + 12 * (match[3] == "p"), *rest)]
     if hour > 12 or text.startswith("0"):

@@ -35,12 +35,16 @@ class FunctionLimits:
     """The limits of one process, from the moment that it has imported its function."""
 
     def __init__(self, pid: int, memory_mib: int, first_call: FirstCall) -> None:
-        self._first_call, self._limit = first_call, memory_mib * 2**20
-        self._process, self._children = psutil.Process(pid), list[psutil.Process]()
+        self._first_call = first_call
+        self._limit = memory_mib * 2**20
+        self._process = psutil.Process(pid)
+        self._children = list[psutil.Process]()
         self._imported = self._peak = _measure_memory(self._process)
         is_default = memory_mib == RewardConfig().memory_mib
         self._load_limit = psutil.virtual_memory().available // 2 if is_default else 0
-        self._is_loaded, self._longest_s, self._n_rewards = False, 0.0, 0
+        self._is_loaded = False
+        self._longest_s = 0.0
+        self._n_rewards = 0
         self._called_at = self._measured_at = self._listed_at = time.monotonic()
 
     @property

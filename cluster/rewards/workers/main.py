@@ -149,7 +149,9 @@ class _AsyncCalls:
         calling: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self._calling = calling
-        self._function, self._timeout_s, self._send = function, timeout_s, send
+        self._function = function
+        self._timeout_s = timeout_s
+        self._send = send
         self._loop = asyncio.new_event_loop()
         self._loop.set_default_executor(ThreadPoolExecutor(MAX_BATCH))
         self._tasks: dict[int, asyncio.Task[None]] = {}

@@ -74,7 +74,10 @@ class WorkerProcess:
         first_call: FirstCall | None = None,
     ) -> None:
         self._on_result = on_result
-        self._config, self.died, self.killed, self.was_busy = config, False, False, False
+        self._config = config
+        self.died = False
+        self.killed = False
+        self.was_busy = False
         self._limits: FunctionLimits | None = None
         own_end, child_end = socket.socketpair()
         own_end.setblocking(True)
@@ -170,7 +173,8 @@ class WorkerProcess:
         Raises:
             RewardError: The deadline has passed, or the call was cancelled.
         """
-        started, failure = time.monotonic(), None
+        started = time.monotonic()
+        failure = None
         cpu_before = self._read_cpu_seconds()
         try:
             self.note_call()
@@ -187,7 +191,8 @@ class WorkerProcess:
                 else:
                     results[i] = result
         except MemoryError:
-            self.died, failure = True, ScoringFailed(OUT_OF_MEMORY)
+            self.died = True
+            failure = ScoringFailed(OUT_OF_MEMORY)
         except TimeoutError:
             failure = make_timeout_error(self._config.timeout_s)
             is_rule = self._config.rule is not None
@@ -231,14 +236,16 @@ class WorkerProcess:
     ) -> Any:
         """Return the next message. Raises TimeoutError, or EOFError if the process has exited."""
         started = time.monotonic()
-        end, interval_s = started + timeout_s, MEMORY_INTERVAL_S if self._limits else GRACE_S
+        end = started + timeout_s
+        interval_s = MEMORY_INTERVAL_S if self._limits else GRACE_S
         while True:
             if self._limits:
                 self._limits.check_memory()
             try:
                 return self._reader.read(min(interval_s, end - time.monotonic()), linger)
             except TimeoutError:
-                now, is_cancelled = time.monotonic(), cancelled is not None and cancelled.is_set()
+                now = time.monotonic()
+                is_cancelled = cancelled is not None and cancelled.is_set()
                 if now >= end or (is_cancelled and now >= started + GRACE_S):
                     raise
 

@@ -31,7 +31,8 @@ class ResultReader:
     """Reads from the pipe `fd` the results that a reward subprocess wrote with `send_result`."""
 
     def __init__(self, fd: int) -> None:
-        self._fd, self._buffer = fd, bytearray()
+        self._fd = fd
+        self._buffer = bytearray()
         self._poller = select.poll()
         self._poller.register(fd, select.POLLIN)
 

@@ -59,12 +59,14 @@ class SharedWorker:
         process: WorkerProcess | None = None,
     ) -> None:
         self.capacity = Capacity(MAX_BATCH, MAX_BATCH, timeout_s)
-        self._start, self._process = start, process
+        self._start = start
+        self._process = process
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="rewards")
         self._next: Future[None] | None = None
         self._queue: deque[_Job] = deque()
         self._running: dict[int, _Job] = {}
-        self._ids, self._n_timeouts = itertools.count(), 0
+        self._ids = itertools.count()
+        self._n_timeouts = 0
 
     @property
     def load(self) -> int:
@@ -84,7 +86,8 @@ class SharedWorker:
         while self._queue:
             if self._process is None or self._process.killed:
                 try:
-                    self._process, self._n_timeouts = self._start(), 0
+                    self._process = self._start()
+                    self._n_timeouts = 0
                 except Exception:  # the pool's own attempt reports the reason
                     while self._queue:
                         self._queue.popleft().finish(None)
@@ -114,7 +117,8 @@ class SharedWorker:
                 cancelled_at = min(job.cancelled_at for job in self._running.values())
                 is_stuck = now > max(heard_at, cancelled_at) + GRACE_S
             else:
-                heard_at, job = time.monotonic(), self._running.pop(i)
+                heard_at = time.monotonic()
+                job = self._running.pop(i)
                 self._n_timeouts += result is None and not job.future.cancelled()
                 self._settle(job, result)
                 # An overloaded backend would have to run those in flight once more.
@@ -143,7 +147,8 @@ class SharedWorker:
         changes: dict[int, Response | None] = {}
         for i, job in self._running.items():
             if job.cancelled_at == math.inf and job.future.cancelled():
-                changes[i], job.cancelled_at = None, time.monotonic()
+                changes[i] = None
+                job.cancelled_at = time.monotonic()
         if self._queue and len(self._running) >= self.capacity.limit:
             self.capacity.note_waiting()
         limit = self.capacity.limit if self._n_timeouts < MAX_TIMEOUTS else 0

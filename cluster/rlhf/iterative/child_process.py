@@ -51,7 +51,8 @@ class ChildProcess:
         """Yield each line of output until the command exits."""
         with self._log.open(errors="replace") as log:
             log.seek(self._start)
-            ended, line = False, ""
+            ended = False
+            line = ""
             while not ended:
                 ended = self.status is not None
                 while part := log.readline():
@@ -79,11 +80,9 @@ def main() -> None:
     import psutil
 
     _adopt_orphans()
-    command, stop, exit_code = (
-        subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL),
-        Event(),
-        [0],
-    )
+    command = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL)
+    stop = Event()
+    exit_code = [0]
 
     def wait_for_parent() -> None:
         while os.read(0, 1):  # `sys.stdin` must not be in use at interpreter shutdown.

@@ -72,7 +72,9 @@ class CompletionClient:
     def __init__(
         self, url: str, config: GenerationConfig, first_delay_s: float, extra_fields: Body, say: Say
     ) -> None:
-        self._url, self._config, self._first_delay_s = url, config, first_delay_s
+        self._url = url
+        self._config = config
+        self._first_delay_s = first_delay_s
         self._say = say
         self.extra_fields = extra_fields
         self._has_succeeded = False
@@ -159,7 +161,8 @@ class CompletionClient:
 
     async def _post_accepted_fields(self, post: Post, body: Body) -> tuple[int, str]:
         """Request a completion with as many of the nonstandard fields as the server accepts."""
-        fields, were_accepted = self.extra_fields, self._has_succeeded
+        fields = self.extra_fields
+        were_accepted = self._has_succeeded
         status, text = await post({**body, **fields})
         if status not in REJECTED_STATUSES:
             return status, text
@@ -180,7 +183,8 @@ class CompletionClient:
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[Post]:
         """Connect with aiohttp, which is much faster, or leave a proxy to httpx's rules."""
-        url, timeout_s = f"{self._url}/chat/completions", self._config.timeout_s
+        url = f"{self._url}/chat/completions"
+        timeout_s = self._config.timeout_s
 
         async def post_with_httpx(body: Body) -> tuple[int, str]:
             response = await client.post(url, json=body)
@@ -225,7 +229,8 @@ def _is_success(status: int) -> bool:
 
 def _may_need_proxy(url: str) -> bool:
     """Return whether the environment names a proxy from which `url` is not clearly exempt."""
-    parts, proxies = urlsplit(url), getproxies()
+    parts = urlsplit(url)
+    proxies = getproxies()
     if parts.scheme not in proxies and "all" not in proxies:
         return False
     return not (is_this_machine(parts.hostname or "") or proxy_bypass(parts.netloc))

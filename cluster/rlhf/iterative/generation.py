@@ -156,7 +156,9 @@ class InProcessGenerator(Generator):
     """Generates responses with Transformers in this process."""
 
     def __init__(self, device: str, dtype: torch.dtype, say: Say) -> None:
-        self._device, self._dtype, self._say = device, dtype, say
+        self._device = device
+        self._dtype = dtype
+        self._say = say
         self._policy: Policy | None = None
 
     def free(self) -> None:
@@ -198,7 +200,9 @@ class ServerGenerator(Generator):
     """
 
     def __init__(self, config: GenerationConfig, say: Say, url: str) -> None:
-        self._config, self._say, self._url = config, say, url.rstrip("/")
+        self._config = config
+        self._say = say
+        self._url = url.rstrip("/")
         # Proxy settings from the environment do not apply to a local server.
         local = is_this_machine(httpx.URL(url).host)
         self._http = httpx.Client(timeout=config.timeout_s, trust_env=not local)
@@ -237,7 +241,8 @@ class ServerGenerator(Generator):
     def sample(
         self, prompts: Sequence[Chat], sampling: Sampling, seed: int, log: Path | None = None
     ) -> list[list[Sample]]:
-        n, total = sampling.n, len(prompts) * sampling.n
+        n = sampling.n
+        total = len(prompts) * sampling.n
         had_responses = log is not None and has_responses(log)
         with self._open_log(log, prompts, sampling, seed) as responses:
             samples = responses.samples
@@ -279,11 +284,13 @@ class ServerGenerator(Generator):
 
         Rejections are not stored, because the server may have other limits when a run resumes.
         """
-        total, n_done = len(prompts) * sampling.n, len(responses.samples)
+        total = len(prompts) * sampling.n
+        n_done = len(responses.samples)
         if n_done == total:
             return []
         self._prepare()
-        served, verified = self._served, False
+        served = self._served
+        verified = False
         n_stored = len(responses.samples)
         max_aborted = max(MIN_EVIDENCE, sampling.n, int(MAX_ABORTED_SHARE * total))
         skipped = SkippedRequests(max_aborted)
@@ -431,7 +438,8 @@ class ManagedServerGenerator(ServerGenerator):
     def __init__(self, config: GenerationConfig, say: Say, log: Path) -> None:
         from cluster.serving.deployment.local_cluster import free_port  # loads Ray
 
-        self._port, self._log = free_port(), log
+        self._port = free_port()
+        self._log = log
         super().__init__(config, say, f"http://127.0.0.1:{self._port}/v1")
         self._process: ChildProcess | None = None
         self._last_process: ChildProcess | None = None  # Its log outlives it.
@@ -479,7 +487,8 @@ class ManagedServerGenerator(ServerGenerator):
             for word in shlex.split(self._config.command or "")
         ]
         self._process = self._last_process = process = ChildProcess(command, self._log)
-        began, reported_s = time.monotonic(), 0.0
+        began = time.monotonic()
+        reported_s = 0.0
         while not self._is_ready():
             waited_s = time.monotonic() - began
             if waited_s >= reported_s + START_REPORT_EVERY_S:

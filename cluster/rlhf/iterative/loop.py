@@ -270,7 +270,8 @@ class Loop:
         self._generator.free()
         shutil.rmtree(folder / "policy", ignore_errors=True)  # May be left over from a killed run.
         self._stages.evaluation_log(number).unlink(missing_ok=True)
-        seed, before = self.config.seed + number, self.policy_after(number - 1)
+        seed = self.config.seed + number
+        before = self.policy_after(number - 1)
         job = Job(
             before, self._start, folder, self._log, seed, self._say, self._generator.legacy_ids
         )
@@ -282,7 +283,8 @@ class Loop:
             self.config.sampling, n=self.config.sampling.n if self._sends_groups else 1
         )
         chats = [prompt.messages for prompt in self._evaluation]
-        seed, log = _sampling_seed(self.config.seed, 0), self._stages.evaluation_log(stage.stage)
+        seed = _sampling_seed(self.config.seed, 0)
+        log = self._stages.evaluation_log(stage.stage)
         samples = self._generator.sample(chats, sampling, seed, log)
         if not stage.stage:
             warn_about_samples(

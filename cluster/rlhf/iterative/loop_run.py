@@ -143,7 +143,8 @@ def _run_seed(
             config.generation, config.device, dtype, run.folder / "generation.log", say
         ) as source,
     ):
-        policy, curve = run.folder / name / f"stage-{main.stages:03}", run.folder / "curve.json"
+        policy = run.folder / name / f"stage-{main.stages:03}"
+        curve = run.folder / "curve.json"
         was_finished = policy.exists() and curve.exists()
         sources = [config.prompts, *([config.evaluation] if config.evaluation else [])]
         identity = identify_scorer(score)

@@ -45,7 +45,8 @@ def check_policy(config: LoopRun, name: str, model_config: Any, say: Say) -> Non
         return
     if config.trainer is not None:
         check_layers(config.trainer, policy)
-    section, out = getattr(config, name), Path(config.out)
+    section = getattr(config, name)
+    out = Path(config.out)
     trainer = config.trainer or (IN_THIS_PROCESS if name == "dpo" else None)
     n_rows = section.prompts * getattr(section, "top_k", 1)
     needed = estimate_stage_bytes(trainer, _get_loss(config, name), policy, n_rows, n_stages)

@@ -22,7 +22,9 @@ class ResponseLog:
     def __init__(
         self, samples: dict[int, Sample], file: BinaryIO | None = None, new_header: bytes = b""
     ) -> None:
-        self.samples, self._file, self._new_header = samples, file, new_header
+        self.samples = samples
+        self._file = file
+        self._new_header = new_header
 
     def add(self, index: int, sample: Sample) -> None:
         self.samples[index] = sample

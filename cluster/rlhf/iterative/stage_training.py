@@ -159,8 +159,10 @@ def _drop_incompatible_checkpoints(trainer: TrainerConfig, job: Job) -> None:
         shards["processes"] = trainer.processes or launch.get("num_processes")
     given = json.loads(to_json_line(asdict(trainer)))
     now = {key: given[key] for key in ("lora", "dtype", "max_length")} | {"accelerate": shards}
-    record, checkpoints = job.folder / "trainer.json", job.folder / "checkpoints"
-    before, task = now, job.folder / "task.json"
+    record = job.folder / "trainer.json"
+    checkpoints = job.folder / "checkpoints"
+    before = now
+    task = job.folder / "task.json"
     if record.exists():
         before = json.loads(record.read_text())
     elif task.exists():  # Earlier releases did not write trainer.json.
@@ -202,7 +204,9 @@ def train(task: TrainingTask, say: Say) -> None:
     from transformers import AutoModelForCausalLM, PrinterCallback
 
     library: Any = trl  # Its lazy exports are invisible to type checkers.
-    folder, auto, lora = Path(task.folder), AutoModelForCausalLM, task.trainer.lora
+    folder = Path(task.folder)
+    auto = AutoModelForCausalLM
+    lora = task.trainer.lora
     columns = ("prompt", "completion") if task.sft else ("prompt", "chosen", "rejected")
     with (folder / "rows.jsonl").open() as lines:
         rows = [{name: row[name] for name in columns} for row in map(json.loads, lines)]
@@ -304,7 +308,8 @@ def _build_trl_arguments(task: TrainingTask, config_class: Any, max_tokens: int)
     """Build the keyword arguments of TRL's SFTConfig or DPOConfig."""
     from accelerate import PartialState
 
-    trainer, loss = task.trainer, task.sft or task.dpo
+    trainer = task.trainer
+    loss = task.sft or task.dpo
     assert loss is not None
     # This creates the process group. The other processes wait while the main one saves.
     processes = PartialState(cpu=task.on_cpu, timeout=COLLECTIVE_TIMEOUT).num_processes
@@ -379,7 +384,8 @@ def _create_divergence_check(trainer: Any) -> Any:
 
     class DivergenceCheck(TrainerCallback):
         def on_log(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            entry, step = state.log_history[-1], f"step {state.global_step}"
+            entry = state.log_history[-1]
+            step = f"step {state.global_step}"
             if "loss" not in entry:
                 return
             if not _has_loss_scaler(trainer):

@@ -186,7 +186,8 @@ class StageStore:
         free: Sequence[str] = (),
         evaluates_groups: bool = False,
     ) -> None:
-        self._folder, self._made_by = folder, made_from.get("reward", {})
+        self._folder = folder
+        self._made_by = made_from.get("reward", {})
         if not has_stages(folder):  # Any settings may follow.
             manifest = read_manifest(folder)
             # The first release recorded no `stages`, and no `version` either.

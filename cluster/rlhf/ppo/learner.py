@@ -101,7 +101,8 @@ class Learner:
             self._step(batch, targets, rows) for rows in self._mini_batches(len(rollouts), seed)
         ]
         policy_loss, value_loss, clipped = (sum(c) / len(c) for c in zip(*steps, strict=True))
-        kl, kl_coef = self._kl(batch, targets), self.kl_coef
+        kl = self._kl(batch, targets)
+        kl_coef = self.kl_coef
         self._follow_kl_target(kl, len(rollouts))
         explained = _explained_variance(targets, batch.response_NT)
         return Update(kl, kl_coef, policy_loss, value_loss, clipped, explained, clipped_rewards)
@@ -139,7 +140,8 @@ class Learner:
         return shaped_N.to(self.policy.device), fraction
 
     def _targets(self, batch: RolloutBatch, rewards_N: Tensor, groups: Sequence[int]) -> Targets:
-        config, mask_NT = self.config, batch.response_NT
+        config = self.config
+        mask_NT = batch.response_NT
         self.policy.module.eval()
         old_NT = self._log_probs(self.policy.module, batch)
         reference_NT = self._log_probs(self._reference, batch)
@@ -192,10 +194,12 @@ class Learner:
 
     def _losses(self, batch: RolloutBatch, targets: Targets) -> tuple[Tensor, Tensor, Tensor]:
         """Return the policy loss, value loss and clip fraction, averaged over tokens."""
-        loss, mask_NT = self.config.loss, batch.response_NT
+        loss = self.config.loss
+        mask_NT = batch.response_NT
         with self._autocast():
             new_NT = response_log_probs(self.policy.module, batch, self._temperature)
-        old_NT, advantages_NT = targets.log_probs, targets.advantages
+        old_NT = targets.log_probs
+        advantages_NT = targets.advantages
         clipping = old_NT, advantages_NT, mask_NT, loss.cliprange
         policy_loss = losses.policy_loss(new_NT, *clipping)
         if self.config.advantage_estimator == "grpo" and self.kl_coef:
@@ -254,7 +258,8 @@ def _explained_variance(targets: Targets, mask_NT: Tensor) -> float:
     if targets.returns is None or targets.values is None:
         return 0.0
     inside = mask_NT.bool()
-    returns, values = targets.returns[inside], targets.values[inside]
+    returns = targets.returns[inside]
+    values = targets.values[inside]
     return float(1 - (returns - values).var() / returns.var().clamp(min=1e-8))
 
 

@@ -91,7 +91,8 @@ class RolloutWorker:
             load_weights(self._policy, weights)
             self._version = version
         samples = self._policy.sample(prompts, sampling, seed)
-        rollouts, conversations = [], []
+        rollouts = []
+        conversations = []
         for prompt, drawn in zip(prompts, samples, strict=True):
             prompt_ids = tuple(self._policy.prompt_ids(prompt))
             for sample in drawn:
@@ -240,8 +241,10 @@ class Collector:
 
     def _wait_for_scores(self, scores: Sequence[Any]) -> list[list[Score | RewardError]]:
         """Wait for the scoring calls, logging progress. Raises NotReady on timeout."""
-        timer, began = ResponseTimer(ActorProgress(self._config.patience_s)), time.monotonic()
-        missing, reported_s = list(scores), 0.0
+        timer = ResponseTimer(ActorProgress(self._config.patience_s))
+        began = time.monotonic()
+        missing = list(scores)
+        reported_s = 0.0
         try:
             while missing := ray.wait(missing, num_returns=len(missing), timeout=timer.interval_s)[
                 1

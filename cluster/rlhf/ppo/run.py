@@ -299,7 +299,8 @@ def run_ppo(
             settings=ppo,
             free=(*CHANGEABLE_ON_RESUME, *list_mutable_plan_keys(made_from), *reread, *unused),
         )
-        policy_folder, steps = run.folder / "policy", finished(run.folder)
+        policy_folder = run.folder / "policy"
+        steps = finished(run.folder)
         if was_finished := steps >= ppo.steps and policy_folder.exists():
             say(
                 f"the run in {run.folder} already finished {steps} steps; raise `ppo.steps` to "
@@ -376,17 +377,16 @@ class _Loop:
                 self.checkpoints.write(step, self.learner.save)
 
     def _step(self, collector: Collector, step: int, is_first: bool) -> StepRow:
-        config, seed = self.config, f"{self.config.seed} {step}"
+        config = self.config
+        seed = f"{self.config.seed} {step}"
         chosen = Random(seed).sample(self.prompts, config.prompts)
         began = time.perf_counter()
         experience = collector.collect(
             export_weights(self.learner.policy, config.bf16), chosen, step
         )
         if is_first:
-            samples, n = (
-                [(one.response_ids, one.finished) for one in experience.rollouts],
-                config.sampling.n,
-            )
+            samples = [(one.response_ids, one.finished) for one in experience.rollouts]
+            n = config.sampling.n
             warn_about_samples([samples[i : i + n] for i in range(0, len(samples), n)], self.say)
         scored = self._check_scores(experience)
         learning = time.perf_counter()

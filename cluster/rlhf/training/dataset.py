@@ -24,7 +24,8 @@ from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.training.pair_store import PairStore, write_store
 from cluster.rlhf.training.pairs import Pair, stream_pairs, training_query
 
-TRAINING, EVALUATION = "training", "evaluation"
+TRAINING = "training"
+EVALUATION = "evaluation"
 _RECORD = "made_from.json"
 """Says what the stored pairs were made from. It is written last, so it marks them as complete."""
 
@@ -112,7 +113,8 @@ class _HashingReader:
     """Reads rows, reports progress and hashes them. Unlike a file's hash, this suits any source."""
 
     def __init__(self, progress: Progress) -> None:
-        self._progress, self.hash = progress, hashlib.sha256()
+        self._progress = progress
+        self.hash = hashlib.sha256()
 
     def read(self, source: str | Path) -> Iterator[Row | BrokenRow]:
         for row in read_rows(source):

@@ -49,7 +49,9 @@ from cluster.rlhf.training.model import NORMALIZATION_KEYS, SCORE
 
 State = dict[str, Tensor]
 _WRAPPER = "module."
-_LORA_A, _LORA_B, _BASE = ".lora_A.default.weight", ".lora_B.default.weight", ".base_layer."
+_LORA_A = ".lora_A.default.weight"
+_LORA_B = ".lora_B.default.weight"
+_BASE = ".base_layer."
 
 
 def save_model(

@@ -125,7 +125,8 @@ def _load(
     module.config.use_cache = False
     detected = resolve_input_format(checkpoint)
     input_format = input_format or detected
-    config, ending = replace(config, bos=input_format.bos), input_format.ending
+    config = replace(config, bos=input_format.bos)
+    ending = input_format.ending
     original = _encoder(module, tokenizer, config, head, ending)
     closing = original.closing_ids
     if tokenizer.pad_token_id in (None, tokenizer.eos_token_id, *closing):
@@ -166,7 +167,8 @@ def _select_shared_forward_mode(model: PackedRewardModel, max_tokens: int) -> No
     if not (uses_fsdp and dist.is_initialized()):  # Another process group may be the caller's own.
         select_forward_mode(model, max_tokens)
         return
-    refusal, is_main = "", dist.get_rank() == 0
+    refusal = ""
+    is_main = dist.get_rank() == 0
     if is_main:
         try:
             select_forward_mode(model, max_tokens)

@@ -33,7 +33,9 @@ _ROW = np.dtype(
         ("prompt", "S32"),  # Digest of `Pair.prompt_key`, which is only compared.
     ]
 )
-_IDS, _TABLE, _KINDS = "ids.i32", "pairs.table", "kinds.json"
+_IDS = "ids.i32"
+_TABLE = "pairs.table"
+_KINDS = "kinds.json"
 
 
 def write_store(folder: Path, pairs: Iterable[Pair]) -> int:

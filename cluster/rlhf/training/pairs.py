@@ -246,7 +246,9 @@ def split_micro_batches(pairs: Iterable[Pair], budget: int) -> Iterator[list[Pai
         cost = _count_new_tokens(pair, seen)
         if batch and cost > capacity:
             yield batch
-            batch, seen, capacity = [], set(), budget
+            batch = []
+            seen = set()
+            capacity = budget
             cost = _count_new_tokens(pair, seen)
         batch.append(pair)
         seen.update((pair.prompt_ids, _ids_key(pair.chosen), _ids_key(pair.rejected)))

@@ -115,12 +115,14 @@ def train_reward_model(
         on_step = say = _ignore
     check_pairs(config)
     with open_run(config.out, config.report_to, strict, main) as run:
-        manifest, checkpoints = read_manifest(run.folder), run.folder / CHECKPOINTS
+        manifest = read_manifest(run.folder)
+        checkpoints = run.folder / CHECKPOINTS
         has_progress = bool(Checkpoints(checkpoints, None).newest() or finished(run.folder))
         legacy = is_legacy(manifest) and has_progress
         began_with = {"model": manifest.get("model"), "revision": manifest.get("start")}
         checkpoint = pin(restore_commit(build_checkpoint_config(config), began_with))
-        requested, config = config, replace(config, revision=checkpoint.revision)
+        requested = config
+        config = replace(config, revision=checkpoint.revision)
         input_format = _find_resumed_format(config, run.folder) if has_progress else None
         start = load_starting_model(config, _resumes_linear_head(checkpoints), legacy, input_format)
         check_sharded_layers(accelerator, start.model)
@@ -347,7 +349,8 @@ def _ignore(_: object) -> None:
 def open_checkpoints(trainer: Trainer, folder: Path, keep: int) -> Checkpoints:
     """Return the checkpoints in `folder`, which all processes of `trainer` write together."""
     accelerator = trainer.accelerator
-    main, wait = accelerator.is_main_process, accelerator.wait_for_everyone
+    main = accelerator.is_main_process
+    wait = accelerator.wait_for_everyone
     return Checkpoints(folder, keep, main=main, wait=wait)
 
 

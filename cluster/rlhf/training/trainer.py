@@ -217,7 +217,8 @@ class Trainer:
 
     def _local_share(self, pairs: Sequence[Pair]) -> Sequence[Pair]:
         """Return this process's contiguous share of `pairs`, which may be empty."""
-        rank, world = self.accelerator.process_index, self.accelerator.num_processes
+        rank = self.accelerator.process_index
+        world = self.accelerator.num_processes
         return pairs[rank * len(pairs) // world : (rank + 1) * len(pairs) // world]
 
     def _micro_batches(
@@ -328,7 +329,8 @@ def bradley_terry_loss(
         center_rewards_coefficient: Weight of mean((chosen + rejected)^2), which fixes the reward
             offset that preferences leave undetermined. 0.01 is typical.
     """
-    chosen_N, rejected_N = chosen_N.float(), rejected_N.float()
+    chosen_N = chosen_N.float()
+    rejected_N = rejected_N.float()
     gap_N = chosen_N - rejected_N
     loss = -logsigmoid(gap_N if margin_N is None else gap_N - margin_N.float()).mean()
     if center_rewards_coefficient:

@@ -122,7 +122,8 @@ def decide(
         return Decision(target, _describe_load(load), Reaction(replicas.target))
     planned = {name: job for name, job in jobs.items() if job.is_on_schedule(now)}
     other_load = _leave_out(planned, jobs, load, now)
-    room, wait_s = replicas.room, settings.acceptable_wait_s
+    room = replicas.room
+    wait_s = settings.acceptable_wait_s
     others = [job for name, job in jobs.items() if name not in planned and job.is_active(now)]
     irregular = (jobs.keys() - planned.keys()).intersection(reaction.planned_jobs)
     if any(jobs[name].burst.is_open(now) for name in irregular):
@@ -143,7 +144,8 @@ def decide(
     reserved = reaction.replicas if reaction.replicas > 1 else 0
     n_steps, reason = _plan_steps(now, planned, replicas, reserved, wait_s)
     if room is not None and room.is_trainer_away and n_steps > room.replicas:
-        n_steps, reason = room.replicas, "the other GPUs are left for a trainer that has exited"
+        n_steps = room.replicas
+        reason = "the other GPUs are left for a trainer that has exited"
     is_in_use = load.waiting_tokens > 0 or load.waiting_calls > 0 or is_awaited
     target, reason = max(
         (n_steps, reason),
@@ -183,10 +185,13 @@ def _plan_steps(
     lead_s = (1 + HEADROOM) * replicas.start_s
     # A GPU that is free for a shorter time is not worth a restart.
     min_off_s = replicas.release_s + replicas.start_s / 4
-    n_start, n_keep, reasons = reserved, 0, []
+    n_start = reserved
+    n_keep = 0
+    reasons = []
     next_in_s = math.inf
     for name, job in jobs.items():
-        step, rhythm = job.step, job.rhythm
+        step = job.step
+        rhythm = job.rhythm
         assert rhythm is not None
         pause_s = 0.0 if step.pending_tokens else now - step.end
         due_in_s = rhythm.min_pause_s - pause_s

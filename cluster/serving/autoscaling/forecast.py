@@ -159,7 +159,8 @@ def _list_comparable(pauses: Sequence[float]) -> list[float]:
     Validation and checkpoints make long pauses at a fixed interval, and a validation that is scored
     as a step also makes short ones. Three of a kind establish such a cycle.
     """
-    n, reach = len(pauses), N_PAUSES // 2
+    n = len(pauses)
+    reach = N_PAUSES // 2
     ratios = [s / median(pauses[max(0, i - reach) : i + reach + 1]) for i, s in enumerate(pauses)]
     short = [i for i in range(n) if ratios[i] < 1 / SIMILAR]
     long = [i for i in range(n) if ratios[i] > SIMILAR]

@@ -66,7 +66,8 @@ class StartTimer:
         # A replica that is only being updated or recovered would be a misleading sample.
         self.requested_at += [now] * (target - self._target)
         has_scaled = max(running, self._running) > least
-        self._target, self._running = target, running
+        self._target = target
+        self._running = running
         n_starting = max(0, target - running)
         # A cancelled replica may have had no GPU. It counts only if scaling has brought no replica
         # at all: an earlier request then holds no GPU, unless the start is really that slow.
@@ -78,7 +79,8 @@ class StartTimer:
     def _add_sample(self, requested_at: float, now: float) -> None:
         earlier = self.samples[:-1] if requested_at == self._last_sampled else self.samples
         self.samples = [*earlier[-4:], now - requested_at]
-        self._last_sampled, self._cancelled_s = requested_at, 0.0
+        self._last_sampled = requested_at
+        self._cancelled_s = 0.0
 
 
 class ReleasedReplicas:
@@ -161,8 +163,11 @@ class History:
             name: JobHistory({b: [Burst(*x) for x in v] for b, v in bursts.items()}, Usage(*usage))
             for name, (bursts, usage) in record["jobs"].items()
         }
-        self.starts.samples, self._forward_s = record["starts"], record["forward_s"]
-        self.usage, self.jobs, self.forecasts = Usage(*record["usage"]), jobs, {}
+        self.starts.samples = record["starts"]
+        self._forward_s = record["forward_s"]
+        self.usage = Usage(*record["usage"])
+        self.jobs = jobs
+        self.forecasts = {}
         self.starts.requested_at = []  # These replicas are being recovered, or began earlier.
         for name in jobs:
             self._update_forecast(name)

@@ -122,7 +122,9 @@ class TokenPolicy:
         )
 
     def _scale_replicas(self, ctx: Any, reports: Reports) -> int:
-        now, current, history = ctx.current_time, ctx.target_num_replicas, self._history
+        now = ctx.current_time
+        current = ctx.target_num_replicas
+        history = self._history
         if self._reaction is None:
             self._reaction = self._restore(ctx, reports)
             if self._reaction is None:

@@ -113,11 +113,18 @@ def read_reports(context: Any, stale_s: float, tokens_per_s: float, ages: Report
     if not context.running_replicas:
         raise LoadUnknown("no batcher is running")
     reports: Mapping[str, Mapping[Any, Any]] = context.raw_metrics or {}
-    waiting, calls, busy, on_cpu, gpus = 0.0, 0.0, 0.0, False, 1.0
-    rates, forward_s, bursts = [], {}, {}
+    waiting = 0.0
+    calls = 0.0
+    busy = 0.0
+    on_cpu = False
+    gpus = 1.0
+    rates = []
+    forward_s = {}
+    bursts = {}
     for batcher in context.running_replicas:
         try:
-            points, forward = reports[WAITING_TOKENS_KEY][batcher], reports[FORWARD_S_KEY][batcher]
+            points = reports[WAITING_TOKENS_KEY][batcher]
+            forward = reports[FORWARD_S_KEY][batcher]
         except KeyError:
             raise LoadUnknown(
                 f"batcher {batcher.unique_id} has not reported its load yet"
@@ -150,7 +157,8 @@ def read_reports(context: Any, stale_s: float, tokens_per_s: float, ages: Report
 
 
 def _decode_bursts(stats: Mapping[str, float], received_at: float) -> dict[str, Burst]:
-    bursts, prefix = {}, f"burst/{BURST_FIELDS[0]}/"
+    bursts = {}
+    prefix = f"burst/{BURST_FIELDS[0]}/"
     for job in (key.removeprefix(prefix) for key in stats if key.startswith(prefix)):
         number, age_s, duration_s, *rest = (stats[f"burst/{name}/{job}"] for name in BURST_FIELDS)
         start = received_at - age_s

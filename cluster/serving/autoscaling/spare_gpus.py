@@ -37,14 +37,18 @@ class SpareGpus:
                 self.observe(*self._reading.result(), now)
             self._reading = None
         if self._reading is None and abs(now - self._read_at) >= POLL_INTERVAL_S:
-            self._reading, self._read_at = self._thread.submit(_read_gpus), now
+            self._reading = self._thread.submit(_read_gpus)
+            self._read_at = now
 
     def observe(self, total: float, held: float, free: float, now: float) -> None:
         """Record the cluster's GPUs: all, those in trainers' placement groups, and free ones."""
         self._peak -= max(0.0, self._total - total)  # The trainer's nodes may have left with it.
-        self._total, self._held, self._free = total, held, free
+        self._total = total
+        self._held = held
+        self._free = free
         if held >= self._peak or now - self._peak_at > RESTART_S:
-            self._peak, self._peak_at = held, now
+            self._peak = held
+            self._peak_at = now
 
     def find_room(self, gpus_per_replica: float, n_running: int) -> Room | None:
         """Return the room for replicas, or None if no trainer has held a GPU recently."""

@@ -61,15 +61,18 @@ def summarize(
         for name, job in history.forecasts.items()
         if job.is_active(now)
     }
-    held, used = gpus_per_replica * history.usage.held_s, gpus_per_replica * history.usage.used_s
+    held = gpus_per_replica * history.usage.held_s
+    used = gpus_per_replica * history.usage.used_s
     return AutoscalingSummary(target, reason, history.starts.start_s, held, used, jobs)
 
 
 def _summarize_job(job: Forecast, usage: Usage, gpus: float, now: float) -> JobSummary:
     period_s = next_burst_s = None
     if job.rhythm is not None:
-        period_s, pause_s = job.rhythm.period_s, now - job.step.end
+        period_s = job.rhythm.period_s
+        pause_s = now - job.step.end
         if pause_s <= job.rhythm.max_pause_s:
             next_burst_s = max(0.0, job.rhythm.pause_s - pause_s)
-    held, used = gpus * usage.held_s, gpus * usage.used_s
+    held = gpus * usage.held_s
+    used = gpus * usage.used_s
     return JobSummary(period_s, next_burst_s, job.step.waited_s, usage.waited_s, held, used)

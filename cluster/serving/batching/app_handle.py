@@ -32,7 +32,8 @@ class AppHandle:
     """A handle to one deployment. It connects lazily, because the application may start later."""
 
     def __init__(self, app: str, deployment: str = BATCHER) -> None:
-        self._app, self._deployment = app, deployment
+        self._app = app
+        self._deployment = deployment
         self._handle: DeploymentHandle[Any] | None = None
         self._controller: str | None = None
         self._calls: set[asyncio.Timeout] = set()

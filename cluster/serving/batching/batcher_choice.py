@@ -32,11 +32,13 @@ def split_by_batcher(
     if len(batchers) < 2:
         return {None: dict(encodings)}
     parts: dict[str | None, dict[int, Encoding]] = {}
-    prompt, batcher = b"", None
+    prompt = b""
+    batcher = None
     for i, encoding in encodings.items():
         own = encoding.input_ids[: encoding.prompt_len].tobytes()
         if not (prompt and own.startswith(prompt)):
-            prompt, is_long = own, has_long_prompt(encoding, _DEFAULT_BUDGET)
+            prompt = own
+            is_long = has_long_prompt(encoding, _DEFAULT_BUDGET)
             batcher = batchers[zlib.crc32(prompt) % len(batchers)] if is_long else None
         parts.setdefault(batcher, {})[i] = encoding
     return parts

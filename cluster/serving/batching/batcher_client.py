@@ -213,7 +213,8 @@ class BatcherClient:
         submission: _Submission,
     ) -> AsyncIterator[IndexedResult]:
         """Send one request for `pending`, and yield its results under the same keys."""
-        keys, encodings = list(pending), list(pending.values())
+        keys = list(pending)
+        encodings = list(pending.values())
         batch = EncodedBatch.from_encodings(encodings)
         options, stream, patience_s, batcher_id = submission
         deadline = options.deadline
@@ -273,7 +274,8 @@ class BatcherClient:
     @contextmanager
     def _warn_while_waiting(self) -> Iterator[None]:
         """Log a warning every `WARNING_INTERVAL_S` while any such block runs."""
-        loop, started = asyncio.get_running_loop(), time.monotonic()
+        loop = asyncio.get_running_loop()
+        started = time.monotonic()
         timer: asyncio.TimerHandle
 
         def warn() -> None:

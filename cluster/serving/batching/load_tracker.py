@@ -28,7 +28,8 @@ class LoadTracker:
 
     def __init__(self, metrics: ServingMetrics, token_budget: int, share_prompts: bool) -> None:
         self.running_tokens = 0
-        self.drain_rate, self.compute_rate = ReplicaRate(), ReplicaRate()
+        self.drain_rate = ReplicaRate()
+        self.compute_rate = ReplicaRate()
         self.bursts = ArrivalLog()
         self._submitted_rate = ReplicaRate()  # with shared prefixes counted every time
         self._metrics = metrics

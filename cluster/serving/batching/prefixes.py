@@ -31,12 +31,14 @@ def find_shareable_blocks(encoding: Encoding) -> dict[PrefixKey, int]:
     multiples of `BLOCK_TOKENS` and at the end of the prompt, so that responses share their whole
     prompt. The tokens after the last block belong to the sequence alone.
     """
-    ids, width = encoding.input_ids.tobytes(), encoding.input_ids.itemsize
+    ids = encoding.input_ids.tobytes()
+    width = encoding.input_ids.itemsize
     prompt_len = encoding.prompt_len % encoding.n_tokens
     blocks: dict[PrefixKey, int] = {}
     key = hash(encoding.adapter)
     for start in range(0, encoding.n_tokens, BLOCK_TOKENS):
-        end, in_prompt = start + BLOCK_TOKENS, 0
+        end = start + BLOCK_TOKENS
+        in_prompt = 0
         if start < prompt_len < end:
             in_prompt = prompt_len - start
             blocks[hash((key, ids[start * width : prompt_len * width]))] = in_prompt

@@ -49,7 +49,8 @@ class ReplicaStarter:
         self, replicas: Any, has_work: Callable[[], bool], may_start: Callable[[], bool]
     ) -> None:
         self._replicas = replicas
-        self._has_work, self._may_start = has_work, may_start
+        self._has_work = has_work
+        self._may_start = may_start
         self._record = StandbyRecord(replicas.app_name)
         self._polling = CachedCall(self._poll, POLL_INTERVAL_S)
         self._standby = Standby()

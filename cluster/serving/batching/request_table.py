@@ -111,7 +111,8 @@ class PendingCall:
                 message = "the deadline passed before the item was scored"
                 self.fail_remaining(DeadlineExceeded(message + self._explain_timeout()))
             self._changed.clear()
-            new, self._new_indices = self._new_indices, []
+            new = self._new_indices
+            self._new_indices = []
             yield new
 
     async def wait_for_rest(self, seconds: float) -> list[int]:
@@ -216,7 +217,8 @@ class RequestTable:
     def settle(self, sequence: QueuedSequence, result: SequenceResult, now: float) -> None:
         """Deliver `result` to every call waiting for `sequence`. Only rewards are cached."""
         self._remove_pending(sequence)
-        waiters, sequence.waiters = sequence.waiters, []
+        waiters = sequence.waiters
+        sequence.waiters = []
         for call, i in waiters:
             call.set_result(i, _adjust_queue_time(call, result, now))
         if not isinstance(result, ItemResult):

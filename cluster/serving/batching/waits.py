@@ -49,13 +49,16 @@ class _Deployment:
         return Progress.of(reports, self._asked_at)
 
     async def _ask(self) -> None:
-        asked_at, self._cause = time.monotonic(), self._silent
+        asked_at = time.monotonic()
+        self._cause = self._silent
         try:
             async with self._handle.open_call() as handle:
                 replies = await call_all_replicas(handle, "progress", timeout_s=QUERY_TIMEOUT_S)
         except RewardError as error:
-            replies, self._cause = [], error.message
-        self._asked_at, self._reports = asked_at, [each for each in replies if each is not None]
+            replies = []
+            self._cause = error.message
+        self._asked_at = asked_at
+        self._reports = [each for each in replies if each is not None]
 
 
 class Waits:

@@ -123,7 +123,9 @@ def start_control_call(
     """
     timeout_s = cap_wait_s(deadline, 2 * PING_TIMEOUT_S) / 2
     if _is_swamped(actor, timeout_s) and (other := find_service_actor(actor)) is not None:
-        actor, method = other, "model" if method == "ready" else method  # It needs no tokenizer.
+        # It needs no tokenizer.
+        actor = other
+        method = "model" if method == "ready" else method
     if deadline is not None:
         arguments = {**arguments, "deadline_s": deadline - time.monotonic()}
     return ActorCall(actor, method, arguments)
@@ -176,7 +178,8 @@ class StreamState:
         self, conversations: Sequence[Conversation], options: CallOptions, patience_s: float
     ) -> None:
         self.missing = dict(enumerate(conversations))
-        self._options, self._patience_s = options, patience_s
+        self._options = options
+        self._patience_s = patience_s
         self._first_sample_id = make_first_sample_id()
         self._requested: list[int] = []
         self._n_deaths = self._n_stalled_attempts = 0
@@ -202,7 +205,8 @@ class StreamState:
 
     def fail(self, error: RewardError) -> list[tuple[int, ScoreResult]]:
         """Return `(index, error)` for each unscored conversation, which ends the stream."""
-        indices, self.missing = list(self.missing), {}
+        indices = list(self.missing)
+        self.missing = {}
         return [(i, error.at(i)) for i in indices]
 
     def end_attempt(self, error: BaseException | None) -> tuple[float, bool]:

@@ -38,7 +38,8 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     None of these may be public in `cls`. For an actor from an older release, Ray builds the handle
     from the caller's own copy of `cls`, so the old actor would appear to have it too.
     """
-    module, name = cls.__module__, cls.__name__
+    module = cls.__module__
+    name = cls.__name__
 
     async def __init__(self: Any, *args: Any) -> None:
         self.loop = asyncio.get_running_loop()
@@ -80,7 +81,8 @@ def _make_control(name: str, forwarder: Callable[..., Any], group: str) -> Calla
         running = asyncio.run_coroutine_threadsafe(forwarder(self, *args, **kwargs), self.loop)
         return await asyncio.wrap_future(running)
 
-    call.__name__, call.__doc__ = name, forwarder.__doc__
+    call.__name__ = name
+    call.__doc__ = forwarder.__doc__
     vars(call).update(vars(forwarder))
     ray.method(concurrency_group=group)(call)
     return call
@@ -96,7 +98,8 @@ def _make_forwarder(name: str, method: Callable[..., Any]) -> Callable[..., Any]
                 yield value
 
     forwarder: Any = stream if inspect.isasyncgenfunction(inspect.unwrap(method)) else call
-    forwarder.__name__, forwarder.__doc__ = name, method.__doc__
+    forwarder.__name__ = name
+    forwarder.__doc__ = method.__doc__
     forwarder.__signature__ = inspect.signature(method)
     # `ray.method` stores its options as attributes of the function.
     vars(forwarder).update({k: v for k, v in vars(method).items() if k.startswith("__ray_")})

@@ -64,7 +64,8 @@ class ActorProgress:
 
     def note_response(self) -> None:
         """Record that a call has returned."""
-        self._returned_at, self._processes = time.monotonic(), set()
+        self._returned_at = time.monotonic()
+        self._processes = set()
 
     def read(self, actor: Any, fresh_s: float) -> Progress:
         """Return what the last query has shown, and send another if it is older than `fresh_s`."""
@@ -85,7 +86,8 @@ class ActorProgress:
             call, response = self._query
             if not response.done():
                 if age_s > QUERY_TIMEOUT_S:
-                    self._query, self._latest = None, _UNRESPONSIVE
+                    self._query = None
+                    self._latest = _UNRESPONSIVE
                 return
             self._query = None
             report = call.parse(response.result())
@@ -103,7 +105,8 @@ class ResponseTimer:
     """The caller's one timer for a scoring call to the actor, through all of its attempts."""
 
     def __init__(self, progress: ActorProgress, deadline: float | None = None) -> None:
-        self._progress, self._deadline = progress, deadline
+        self._progress = progress
+        self._deadline = deadline
         self._timer = StallTimer(max(progress.patience_s, MIN_PATIENCE_S))
 
     @property

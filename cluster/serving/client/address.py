@@ -65,7 +65,8 @@ class Address:
         if isinstance(text, DefaultUrl):
             adopt_driver_variables(only_under_run=True, is_quick=True)
             if job := get_own_job():
-                text, key = job.get_url(job.name), os.environ.get(KEY_VARIABLE)
+                text = job.get_url(job.name)
+                key = os.environ.get(KEY_VARIABLE)
         url = _parse_url(text)
         return cls(str(url).rstrip("/"), _make_headers(key), _find_proxy(url))
 

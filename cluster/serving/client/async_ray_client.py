@@ -110,12 +110,14 @@ class AsyncRewardService(AsyncClient):
     async def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
-        service, method = self._service, "score_merged" if options.is_merged else "score_stream"
+        service = self._service
+        method = "score_merged" if options.is_merged else "score_stream"
         state = StreamState(items, options, service._progress.patience_s)
         timer = ResponseTimer(service._progress, options.deadline)
         try:
             while state.missing:
-                actor, failure = service.client, None
+                actor = service.client
+                failure = None
                 if options.is_merged and not applies_patience(actor):
                     indices = list(state.missing)
                     results = await self._score([*state.missing.values()], options.select(indices))

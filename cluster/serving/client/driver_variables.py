@@ -87,7 +87,8 @@ def _fetch_driver_variables(job: str, only_under_run: bool, is_quick: bool) -> d
         put_gcs_value,
     )
 
-    driver, read = list_jobs()[job], _make_reader(VARIABLES)
+    driver = list_jobs()[job]
+    read = _make_reader(VARIABLES)
     if driver.ended:  # Another process may have its id.
         return {}
     if driver.ip == ray.util.get_node_ip_address():  # type: ignore[no-untyped-call]

@@ -20,7 +20,8 @@ from cluster.serving.runtime.connected_ray import get_connected_ray
 
 JOB_VARIABLE = "REWARD_CLUSTER_JOB"
 """The environment variable that names the training job, by which reward statistics are grouped."""
-ATTEMPT_HEADER, PHASE_HEADER = "X-Reward-Attempt", "X-Reward-Phase"
+ATTEMPT_HEADER = "X-Reward-Attempt"
+PHASE_HEADER = "X-Reward-Phase"
 SAMPLE_ID_HEADER = "X-Reward-First-Sample-Id"
 _LAUNCH_VARIABLES = (
     *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT"),

@@ -54,7 +54,8 @@ def find_service(
     for job in list_local_jobs() if address is None else ():
         if app and app in job.apps.values():
             return job.get_url(app)
-    name, named_url = app or APP, None if app else os.environ.get(URL_VARIABLE)
+    name = app or APP
+    named_url = None if app else os.environ.get(URL_VARIABLE)
     failure = None
     try:
         require_supported_ray()

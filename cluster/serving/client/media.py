@@ -48,7 +48,8 @@ class _KnownPlan:
         return time.monotonic() > self._fetched_at + PLAN_TTL_S
 
     def _reduce(self, items: Sequence[Any], options: CallOptions) -> list[Any]:
-        table, encoder = ImageTable(), ImageEncoder()
+        table = ImageTable()
+        encoder = ImageEncoder()
 
         def reduce(sample: Sample, fields: Mapping[str, Any]) -> Any:
             if self._needs_images(options, fields):

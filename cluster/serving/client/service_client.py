@@ -41,7 +41,8 @@ class ServiceClient(RewardClient):
 
     def __init__(self, app: str = APP) -> None:
         super().__init__(app)
-        self._environment, self._is_outdated = describe_environment(), False
+        self._environment = describe_environment()
+        self._is_outdated = False
         self._last_heartbeat = time.monotonic()
         context: Any = ray.get_runtime_context()
         self._accepted = {self._environment}
@@ -70,7 +71,8 @@ class ServiceClient(RewardClient):
         self._last_heartbeat = time.monotonic()
         if self._is_restarted and environment.startswith(f"{sys.executable},"):
             self._accepted.add(environment)  # An upgrade restarts this actor before the ingress.
-        self._is_restarted, self._is_outdated = False, environment not in self._accepted
+        self._is_restarted = False
+        self._is_outdated = environment not in self._accepted
 
     def _prepare(self) -> None:
         """Do nothing at startup, so that the scoring code is only loaded by the first call.

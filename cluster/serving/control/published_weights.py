@@ -145,7 +145,9 @@ class Owner:
     """
 
     def __init__(self, name: str, app: str, since: int) -> None:
-        self._name, self._app, self._since = name, app, since
+        self._name = name
+        self._app = app
+        self._since = since
         self._record = AppRecord(app, "weights")
         self._refs: dict[str, list[Any]] = {}
         actor: Any = ray.get_runtime_context().current_actor

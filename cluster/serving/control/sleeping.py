@@ -128,7 +128,8 @@ async def is_asleep(app: str) -> bool:
 async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | None) -> None:
     """Apply a sleep state. Batchers pause before replicas sleep and resume after they wake."""
     await asyncio.to_thread(record.write, sleep)
-    batchers, replicas = get_unchecked_handle(BATCHER, app), get_unchecked_handle(REPLICA, app)
+    batchers = get_unchecked_handle(BATCHER, app)
+    replicas = get_unchecked_handle(REPLICA, app)
     action = "go to sleep" if sleep.level else "wake up"
     for attempt in itertools.count():
         if sleep.level:

@@ -49,7 +49,8 @@ def pack_into_chunks(tensors: Mapping[str, Any] | Iterable[tuple[str, Any]]) -> 
         packed = _pack(str(name), tensor)
         if chunk and n_bytes + packed.raw.nbytes > CHUNK_BYTES:
             yield chunk
-            chunk, n_bytes = {}, 0
+            chunk = {}
+            n_bytes = 0
         chunk[str(name)] = packed
         n_bytes += packed.raw.nbytes
     if chunk:

@@ -136,7 +136,8 @@ class KeyRing:
 
     def replace(self, other: KeyRing) -> None:
         """Replace the keys of a running service with those of `other`."""
-        self._keys, self._admin_keys = list(other._keys), list(other._admin_keys)
+        self._keys = list(other._keys)
+        self._admin_keys = list(other._admin_keys)
 
     def accepts(self, key: bytes) -> bool:
         """Return whether `key` is a scoring or admin key, or scoring requires no key."""
@@ -198,7 +199,8 @@ def require_key(keys: KeyRing, open_to_network: bool) -> Callable[..., Awaitable
             )
         if keys:
             return
-        origin, host = request.headers.get("origin"), request.headers.get("host")
+        origin = request.headers.get("origin")
+        host = request.headers.get("host")
         if origin is not None and not _is_loopback(origin):
             raise Unauthorized(
                 "cross-origin browser requests require an API key, but the service has none; set "

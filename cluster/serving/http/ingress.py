@@ -80,7 +80,8 @@ class ServiceScorer:
 
     def __init__(self, app: str, max_tokens: int, metrics: ServingMetrics) -> None:
         """Create a scorer that accepts up to `max_tokens` tokens per request."""
-        self._app, self._max_tokens = app, max_tokens
+        self._app = app
+        self._max_tokens = max_tokens
         connect = functools.partial(BatcherClient, wait=False)
         self._scorer = CompositeScorer(connect(app), ComponentFetcher(app, connect), max_tokens)
         self._metrics = metrics
@@ -177,7 +178,8 @@ class ServiceSleeper:
     """Implements the sleep and wake routes for this Serve application."""
 
     def __init__(self, app: str, head: HeadMonitor) -> None:
-        self._app, self._head = app, head
+        self._app = app
+        self._head = head
 
     async def sleep(self, level: int, *, deadline_s: float) -> None:
         deadline = time.monotonic() + deadline_s
@@ -201,8 +203,10 @@ class ServiceInspector:
 
         `max_tokens` limits the total tokens of one `/v1/tokenize` request.
         """
-        self._app, self._encoder = app, encoder
-        self._max_tokens, self._head = max_tokens, head
+        self._app = app
+        self._encoder = encoder
+        self._max_tokens = max_tokens
+        self._head = head
         self._status = CachedCall(functools.partial(read_status, app), PROBE_CACHE_TTL_S)
         self._batcher = BatcherClient(app)
 
@@ -292,7 +296,8 @@ class Ingress:
 
     async def respond(self, scope: dict[str, Any], body: bytes) -> list[Any]:
         """Return the ASGI messages that answer a request which a job's gateway has received."""
-        received, sent = asyncio.Queue[Any](), list[Any]()
+        received = asyncio.Queue[Any]()
+        sent = list[Any]()
         received.put_nowait({"type": "http.request", "body": body, "more_body": False})
 
         async def send(message: Any) -> None:

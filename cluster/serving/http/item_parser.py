@@ -80,7 +80,8 @@ def parse_item(index: int, item: Any) -> Iterator[QueryItem]:
                 f"not {describe_json_type(item)}"
             )
         group = None if item.get("group") is None else check_group_id(item["group"], "`group`")
-        schema, fields = SCHEMA_BY_KEYS.get(frozenset(item)), parse_fields(item)
+        schema = SCHEMA_BY_KEYS.get(frozenset(item))
+        fields = parse_fields(item)
         if schema is schemas.Group:
             for response, conversation in enumerate(parse_group(item)):
                 yield QueryItem(index, response, conversation, fields, group)
@@ -110,7 +111,8 @@ def parse_group(item: Mapping[str, Any]) -> Iterator[Conversation | InvalidInput
     Raises:
         InvalidInput: `prompt` is malformed, or `responses` is not a non-empty list.
     """
-    prompt, responses = _parse_prompt(item), item.get("responses")
+    prompt = _parse_prompt(item)
+    responses = item.get("responses")
     if not isinstance(responses, list) or not responses:
         raise InvalidInput("`responses` must be a list of at least one string")
     return (

@@ -24,7 +24,8 @@ A denser body is rejected, because parsing millions of empty objects would block
 seconds. Real requests pass: the shortest chat message has 29 bytes.
 """
 _STEPS = np.zeros(256, np.int8)
-_STEPS[list(b"[{")], _STEPS[list(b"]}")] = 1, -1
+_STEPS[list(b"[{")] = 1
+_STEPS[list(b"]}")] = -1
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'[]{}"'))
 
 
@@ -116,7 +117,8 @@ def _limit_structure(body: bytes) -> bytes:
             )
         steps = _find_steps(unescaped)
         is_kept = steps.cumsum(dtype=np.int32) - (steps > 0) < MAX_PARSED_NESTING
-        body, steps = np.frombuffer(body, np.uint8)[is_kept].tobytes(), steps[is_kept]
+        body = np.frombuffer(body, np.uint8)[is_kept].tobytes()
+        steps = steps[is_kept]
     if n_bytes > FAST_PARSE_BYTES and np.count_nonzero(steps > 0) * MIN_BYTES_PER_VALUE > n_bytes:
         raise TooLong(
             "the request body has too many tiny JSON values to parse quickly (more than one object "

@@ -106,7 +106,9 @@ class RequestLimit:
         self._tokens = 0
         self._tickets: dict[tuple[int, int | None], float] = {}
         self._next_ticket = itertools.count()
-        self._turn, self._reserved_tokens, self._reserved_until = math.inf, 0, 0.0
+        self._turn = math.inf
+        self._reserved_tokens = 0
+        self._reserved_until = 0.0
 
     @contextmanager
     def admit(self, min_tokens: int, request_id: int | None = None) -> Iterator[None]:
@@ -130,11 +132,13 @@ class RequestLimit:
                 "another instance"
             )
         key = min_tokens, request_id
-        n_requests, n_tokens = self.n_in_flight, self._tokens + min_tokens
+        n_requests = self.n_in_flight
+        n_tokens = self._tokens + min_tokens
         if time.monotonic() > self._reserved_until:
             self._turn = math.inf
         if self._turn < self._tickets.get(key, math.inf):
-            n_requests, n_tokens = n_requests + 1, n_tokens + self._reserved_tokens
+            n_requests = n_requests + 1
+            n_tokens = n_tokens + self._reserved_tokens
         if n_requests >= self._max_requests:
             raise self._reject(
                 key,
@@ -163,6 +167,7 @@ class RequestLimit:
             if len(self._tickets) > MAX_TICKETS:
                 del self._tickets[next(iter(self._tickets))]
         elif self._tickets[key] <= self._turn:
-            self._turn, self._reserved_tokens = self._tickets[key], key[0]
+            self._turn = self._tickets[key]
+            self._reserved_tokens = key[0]
             self._reserved_until = time.monotonic() + KEEP_TURN_S
         return Overloaded(message, retry_after_s=1.0)

@@ -79,7 +79,8 @@ def merge_pages(pages: Sequence[str | None], app: str) -> bytes:
     Lines are copied, because parsing their labels would take CPU time from scoring requests.
     """
     quoted = app.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
-    first, later = f'{{application="{quoted}"', f',application="{quoted}"'
+    first = f'{{application="{quoted}"'
+    later = f',application="{quoted}"'
     families: dict[str, list[str]] = {}
     for page in filter(None, pages):
         description = kind = ""

@@ -58,7 +58,8 @@ class RequestMiddleware:
         set_error_formatter(
             scope, self._error_formatters.get(path.removeprefix(scope.get("root_path", "")))
         )
-        started, status = time.perf_counter(), 0
+        started = time.perf_counter()
+        status = 0
 
         async def send_response(message: Message) -> None:
             nonlocal status

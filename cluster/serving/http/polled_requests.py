@@ -63,7 +63,8 @@ class _Request:
     def __init__(self, respond: Callable[[AddResults], Coroutine[Any, Any, Response]]) -> None:
         self.finished: list[Any] = []
         self.more: Mapping[str, Any] = {}
-        self.changed, self.n_polls = asyncio.Event(), 0
+        self.changed = asyncio.Event()
+        self.n_polls = 0
         self.expiry: asyncio.TimerHandle | None = None
         # In the request's context, Serve would cancel the task's calls together with the request.
         self.task = asyncio.create_task(respond(self._add), context=Context())
@@ -101,7 +102,9 @@ class PolledRequests:
         fetch_progress: Callable[[], Awaitable[Sequence[Progress]]],
         forward: Callable[[Poll], Awaitable[Response | None]],
     ) -> None:
-        self._deadline_s, self._fetch_progress, self._forward = deadline_s, fetch_progress, forward
+        self._deadline_s = deadline_s
+        self._fetch_progress = fetch_progress
+        self._forward = forward
         self._requests: dict[tuple[str, str], _Request] = {}
         self._progress: Sequence[Progress] = [Progress()]
         self._refresh = CachedCall(self._update_progress, MIN_CHECK_INTERVAL_S)
@@ -151,12 +154,14 @@ class PolledRequests:
         return await self._wait(poll) if (poll.token, poll.owner) in self._requests else None
 
     async def _wait(self, poll: Poll, reconnect_s: float = RECONNECT_S) -> Response | None:
-        request, loop = self._requests[poll.token, poll.owner], asyncio.get_running_loop()
+        request = self._requests[poll.token, poll.owner]
+        loop = asyncio.get_running_loop()
         if request.expiry:
             request.expiry.cancel()
         # The query runs beside the wait, because it is slow when the service has stalled.
         query = None if poll.patience_s else loop.call_later(poll.wait_s / 2, self._refresh.start)
-        request.n_polls, keep_s = request.n_polls + 1, reconnect_s
+        request.n_polls = request.n_polls + 1
+        keep_s = reconnect_s
         try:
             await request.wait(poll)
             keep_s = ABANDONED_AFTER_S

@@ -75,7 +75,8 @@ class ProxyErrors:
         async def send_response(message: Message) -> None:
             nonlocal started, replaced, status
             if message["type"] == "http.response.start":
-                started, status = True, message["status"]
+                started = True
+                status = message["status"]
                 replaced = _is_proxy_error(message, scope["path"])
             if not replaced:
                 await send(message)

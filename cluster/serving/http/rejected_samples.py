@@ -44,7 +44,8 @@ class RejectedSamples:
         for sample in samples if self._samples else ():
             if (key := _hash(sample)) in self._samples:
                 kept, _ = self._samples[key]
-                sample.reading, sample.read_by = kept.reading, kept.read_by
+                sample.reading = kept.reading
+                sample.read_by = kept.read_by
                 sample.encoded = kept.encoded
                 found.add(key)
         for key in found:

@@ -129,7 +129,8 @@ def _render_total_failure(
         if isinstance(result, RewardError)
     ]
     if errors and len(errors) == len(results_N):
-        error, more = pick_representative_error(errors), _describe_retries(query, errors)
+        error = pick_representative_error(errors)
+        more = _describe_retries(query, errors)
         return make_native_error_response(error, request_id, entries, **more)
     return None
 

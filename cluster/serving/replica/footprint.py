@@ -30,7 +30,8 @@ def summarize(footprints: Sequence[Footprint]) -> Iterator[str]:
     for held in dict.fromkeys(each.gpu for each in ordered):
         replicas = [each.where for each in ordered if each.gpu == held]
         names = [name for each in replicas for name in _name_gpus(each)]
-        gpus, is_one = ", ".join(names), len(names) == 1
+        gpus = ", ".join(names)
+        is_one = len(names) == 1
         who = "the replica" if len(replicas) == 1 else f"one of {len(replicas)} replicas"
         if held:
             yield f"On {'GPU' if is_one else 'each of the GPUs'} {gpus}, {who} holds {held}."

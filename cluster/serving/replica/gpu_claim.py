@@ -26,7 +26,9 @@ from cluster.serving.runtime.ray_private import get_gcs_value, get_session_dir, 
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
-WAIT_S, REPORT_INTERVAL_S, POLLS_PER_S = 600, 60, 10
+WAIT_S = 600
+REPORT_INTERVAL_S = 60
+POLLS_PER_S = 10
 REMOVAL_TIMEOUT_S = 10.0
 
 

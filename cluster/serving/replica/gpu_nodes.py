@@ -40,7 +40,8 @@ class GpuNodes:
     @classmethod
     def find(cls, config: ClusterConfig) -> GpuNodes:
         """Return the connected cluster's. Raises ConfigError if no node has enough GPUs."""
-        alive, size = list_nodes(), config.engine.tensor_parallel
+        alive = list_nodes()
+        size = config.engine.tensor_parallel
         nodes = [node for node in alive if count_gpus(node) >= size]
         if not nodes and (config.engine.device == "cpu" or config.replica.backend == "sleep"):
             heads = [node for node in alive if HEAD_RESOURCE in node["Resources"]]

@@ -141,7 +141,8 @@ def require_memory(old: ModelInfo, new: EngineConfig) -> None:
         return
     from cluster.engine.loading.loading import estimate_weight_bytes, read_free_bytes
 
-    need, free = estimate_weight_bytes(new), read_free_bytes(old.device)
+    need = estimate_weight_bytes(new)
+    free = read_free_bytes(old.device)
     if need is not None and need > free:
         raise ModelRefused(
             f"loading {new.model!r} alongside the current model needs about {need / GIB:.1f} GiB "

@@ -84,7 +84,8 @@ class ExclusiveAccess:
             self._notify_waiters()
 
     def _notify_waiters(self) -> None:
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)

@@ -43,7 +43,8 @@ from cluster.serving.status.snapshots import ReplicaGpus
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
-MEMORY_WAIT_S, MEMORY_POLL_S = 600, 5
+MEMORY_WAIT_S = 600
+MEMORY_POLL_S = 5
 KEEP_DEVICES = "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
 
 
@@ -168,7 +169,8 @@ class SelectedGpus:
     def __init__(
         self, ids: tuple[str, ...], n_replicas: int, count: Callable[[], int] | None = None
     ) -> None:
-        self.n_replicas, self.count_replicas = n_replicas, count or (lambda: n_replicas)
+        self.n_replicas = n_replicas
+        self.count_replicas = count or (lambda: n_replicas)
         node = socket.gethostname() if count else ""
         self._where = ReplicaGpus(
             serve.get_replica_context().replica_id.unique_id, os.getpid(), ids, node=node
@@ -184,7 +186,8 @@ class SelectedGpus:
 
     def describe(self, loaded: LoadedWeights) -> Footprint:
         """Describe the memory that the loaded model takes."""
-        where, engine = self.identify(loaded), loaded.engine
+        where = self.identify(loaded)
+        engine = loaded.engine
         if not _is_on_gpu(loaded) or not engine.max_memory_gib:
             return Footprint(where)
         from cluster.engine.device import resolve_device
@@ -209,10 +212,13 @@ class SharedGpuFactory(EngineFactory):
     Only adapters that do not fit make a default limit grow; see `fit`.
     """
 
-    _n_replicas, _is_per_node = 1, False  # for a factory that an earlier release has pickled
+    # for a factory that an earlier release has pickled
+    _n_replicas = 1
+    _is_per_node = False
 
     def __init__(self, n_replicas: int = 1, is_per_node: bool = False) -> None:
-        self._n_replicas, self._is_per_node = n_replicas, is_per_node
+        self._n_replicas = n_replicas
+        self._is_per_node = is_per_node
         self._limit_gib: float | None = None
 
     def fetch(self, config: EngineConfig) -> EngineConfig:

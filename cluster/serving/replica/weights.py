@@ -460,7 +460,8 @@ class WeightManager:
 
     async def _adopt_update(self, updated: LoadedWeights) -> None:
         assert self.loaded is not None
-        old_load_id, self.loaded = self.loaded.load_id, updated
+        old_load_id = self.loaded.load_id
+        self.loaded = updated
         if updated.load_id != old_load_id:
             await self._check_loaded()
             await self._coordinator.announce(updated, old_load_id)
@@ -501,7 +502,8 @@ class WeightManager:
         except BaseException:
             self._set_state(WeightState.ASLEEP)
             raise
-        self._sleep, self._load_on_wake = Sleep(), None
+        self._sleep = Sleep()
+        self._load_on_wake = None
         self._finish_transition()
 
     async def _restore_weights(self) -> None:

@@ -73,7 +73,8 @@ class _BurstMeter:
         self._last_pending = self._peak_tokens = self._pending_token_s = self._unqueued_s = 0.0
 
     def add_call(self, tokens: int, now: float) -> None:
-        burst, offset_s = self.burst, now - self.burst.start
+        burst = self.burst
+        offset_s = now - self.burst.start
         burst.end = now
         burst.tokens += tokens
         burst.pending_tokens += tokens
@@ -82,7 +83,8 @@ class _BurstMeter:
         self._pending_token_s += self._last_pending * (offset_s - self._last_s)
         self._last_pending = burst.pending_tokens
         self._peak_tokens = max(self._peak_tokens, burst.pending_tokens)
-        self._last_s, self._unqueued_s = offset_s, offset_s - burst.waited_s
+        self._last_s = offset_s
+        self._unqueued_s = offset_s - burst.waited_s
 
     def measure_streamed_s(self) -> float:
         """Return the time before the last call in which replicas can work on the burst."""

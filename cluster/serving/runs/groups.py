@@ -93,7 +93,8 @@ class StepGroups:
 
     def _drop_text(self, max_bytes: int) -> None:
         """Keep at most `max_bytes` of text, that of the selected groups first."""
-        selected, self.n_bytes = self.select(), 0
+        selected = self.select()
+        self.n_bytes = 0
         for key in [*selected, *sorted(self.groups.keys() - selected.keys())]:
             group = self.groups[key]
             size = sum(map(len, group.parts))

@@ -51,7 +51,8 @@ class Entry:
     effect: Sums | None = None
 
     def __add__(self, later: Entry) -> Entry:
-        mine, theirs = self.moments, later.moments
+        mine = self.moments
+        theirs = later.moments
         return Entry(
             min(self.first, later.first),
             max(self.last, later.last),
@@ -191,7 +192,8 @@ class Run:
         current.groups.merge(step.groups)
         current.add_terms(step.terms)
         current.entry = None
-        current.reported_at, current.unwritten_since = now, current.unwritten_since or now
+        current.reported_at = now
+        current.unwritten_since = current.unwritten_since or now
         return self.close(1 if step.step is None else MAX_OPEN_STEPS)  # Bursts are never late.
 
     def copy_closed(self) -> Run:

@@ -186,7 +186,8 @@ def _measure_step(
         selection = total or ",".join(options.rewards or ())
         keys: dict[Any, bytes] = defaultdict(lambda: os.urandom(8))  # Ids hold within one call.
         for i in call.list_counted():
-            sample, result = call.samples[i], call.results[i]
+            sample = call.samples[i]
+            result = call.results[i]
             values = _count_result(report, result, total)
             substitutes.add(result)
             if not isinstance(sample, Sample):

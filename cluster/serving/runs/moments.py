@@ -85,7 +85,8 @@ class Moments:
 
     def __add__(self, other: Moments) -> Moments:
         names = tuple(dict.fromkeys(self.names + other.names))
-        a, b = self._reindex(names), other._reindex(names)
+        a = self._reindex(names)
+        b = other._reindex(names)
         top = np.maximum(a.top_K, b.top_K)
         return Moments(
             names,
@@ -109,8 +110,10 @@ class Moments:
             wide[np.ix_(indices, indices)] = matrix
             return wide
 
-        top, n_top = np.full(k, -np.inf), np.zeros(k)
-        top[indices], n_top[indices] = self.top_K, self.n_top_K
+        top = np.full(k, -np.inf)
+        n_top = np.zeros(k)
+        top[indices] = self.top_K
+        n_top[indices] = self.n_top_K
         return Moments(
             names,
             expand(self.n_KK),
@@ -133,17 +136,20 @@ class Moments:
 
     def mean(self, name: str, other: str | None = None) -> float:
         """Return the mean of `name`, over the responses that also have `other` if it is given."""
-        i, j = self.names.index(name), self.names.index(other or name)
+        i = self.names.index(name)
+        j = self.names.index(other or name)
         return float(self.sum_KK[i, j] / self.n_KK[i, j])
 
     def sum_squared_deviations(self, name: str, other: str) -> float:
         """Return n times the variance of `name`, over the responses that also have `other`."""
-        i, j = self.names.index(name), self.names.index(other)
+        i = self.names.index(name)
+        j = self.names.index(other)
         return float(self.square_KK[i, j] - self.sum_KK[i, j] ** 2 / max(self.n_KK[i, j], 1))
 
     def covariance(self, a: str, b: str) -> float:
         """Return the covariance over the responses with both values, or 0 if there are none."""
-        i, j = self.names.index(a), self.names.index(b)
+        i = self.names.index(a)
+        j = self.names.index(b)
         n = self.n_KK[i, j]
         if not n:
             return 0.0
@@ -155,10 +161,12 @@ class Moments:
         An entry is 0 if either quantity is constant.
         """
         n = np.maximum(self.n_KK, 1)
-        mean, square = self.sum_KK / n, self.square_KK / n
+        mean = self.sum_KK / n
+        square = self.square_KK / n
         variance = square - mean**2
         std = np.sqrt(np.where(variance > 1e-12 * square, variance, 0.0))
-        spread, covariance = std * std.T, self.product_KK / n - mean * mean.T
+        spread = std * std.T
+        covariance = self.product_KK / n - mean * mean.T
         r: Matrix = np.divide(covariance, spread, out=np.zeros_like(spread), where=spread > 0)
         return r.clip(-1.0, 1.0)
 
@@ -248,7 +256,8 @@ def explain_rises(steps: Mapping[int, Moments], length: str = LENGTH) -> dict[st
     warnings = {}
     if len(steps) < MIN_TREND_STEPS:
         return {}
-    numbers, third = list(steps), len(steps) // 3
+    numbers = list(steps)
+    third = len(steps) // 3
     before = _sum(steps[n] for n in numbers[:third])
     after = _sum(steps[n] for n in numbers[-third:])
     for name in sorted(set(before.names) & set(after.names) - {*_MEASURES, TRAINER, SUM}):
@@ -260,7 +269,8 @@ def explain_rises(steps: Mapping[int, Moments], length: str = LENGTH) -> dict[st
         among = None if length == LENGTH else length  # Unfinished responses have no answer.
         rise = after.mean(name, among) - before.mean(name, among)
         noise = math.sqrt(max(0.0, before.covariance(name, name)) / before.n(name))
-        short, long = before.mean(length, name), after.mean(length, name)
+        short = before.mean(length, name)
+        long = after.mean(length, name)
         growth = long - short
         explained = (
             covariance / length_variance * growth / rise if length_variance and rise else 0.0

@@ -149,7 +149,8 @@ class RunMonitor:
             await self._load.get()
         if self._recording and not self._has_reports:
             self._recording.scan()
-        self._has_reports, self._reported_at = True, time.time()
+        self._has_reports = True
+        self._reported_at = time.time()
 
     async def _load_jobs(self) -> None:
         if await self._saved.load():

@@ -40,7 +40,8 @@ class Persistence:
     """Keeps a tracker's jobs in `store`, and in `folder` if there is one."""
 
     def __init__(self, tracker: JobTracker, store: Store, folder: str | None) -> None:
-        self._tracker, self._store = tracker, store
+        self._tracker = tracker
+        self._store = store
         self._file = HistoryFile(folder) if folder else None
         self._lines: dict[tuple[str, str, str], Callable[[], bytes]] = {}
         self._version = self._stored_version = 0
@@ -105,19 +106,24 @@ class Persistence:
         if self._file:
             self._is_reading = True
             self._restore(await asyncio.to_thread(self._file.read))
-            self._is_reading, self._has_read_file = False, True
+            self._is_reading = False
+            self._has_read_file = True
 
     async def _write_file(self) -> None:
-        file, version, encode = self._file, self._version, self._take_snapshot()
+        file = self._file
+        version = self._version
+        encode = self._take_snapshot()
         if file:
             await asyncio.to_thread(lambda: file.write(encode(), version))
 
     async def _put_in_store(self) -> None:
-        version, encode = self._version, self._take_snapshot()
+        version = self._version
+        encode = self._take_snapshot()
         try:
             content = await asyncio.to_thread(encode)
             await asyncio.to_thread(self._store.put, content)
         except Exception as error:
             logger.debug("The histories of runs were not saved: %s", error)
         else:
-            self._stored, self._stored_version = content, version
+            self._stored = content
+            self._stored_version = version

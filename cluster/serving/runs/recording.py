@@ -64,7 +64,8 @@ class Recording:
 
     def __init__(self, config: RecordingConfig) -> None:
         assert config.folder is not None
-        self._folder, self._max_bytes = Path(config.folder).expanduser(), config.max_mib * MIB
+        self._folder = Path(config.folder).expanduser()
+        self._max_bytes = config.max_mib * MIB
         self._thread = ThreadPoolExecutor(1, "recording")
         self._lock = threading.Lock()
         self._files: dict[str, dict[str, _File]] = {}
@@ -78,7 +79,9 @@ class Recording:
 
     def write(self, run: Run, step: OpenStep) -> None:
         """Start to write or rewrite the file of a step. This neither blocks nor raises."""
-        held, recording, number = step.groups.groups, step.recording, step.number
+        held = step.groups.groups
+        recording = step.recording
+        number = step.number
         groups = [
             SelectedGroup(reasons, held[key].selection, held[key].size, tuple(held[key].parts))
             for key, reasons in step.groups.select().items()

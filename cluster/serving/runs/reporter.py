@@ -54,7 +54,8 @@ class RewardStatsReporter:
         get_plan: Callable[[], RewardPlan | None] = lambda: None,
         is_answer_only: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._send, self._claim = send, claim
+        self._send = send
+        self._claim = claim
         self._get_plan = get_plan
         self._is_answer_only = is_answer_only
         self._calls: deque[FinishedCall] = deque()
@@ -67,7 +68,8 @@ class RewardStatsReporter:
     @contextmanager
     def track(self, options: CallOptions) -> Iterator[RecordResults]:
         """Count a call as in flight during the block, and yield the function for its results."""
-        key, started_at = options.position, time.monotonic()
+        key = options.position
+        started_at = time.monotonic()
         n_calls, busy_since = self._in_flight.get(key, (0, started_at))
         self._in_flight[key] = n_calls + 1, busy_since
         try:
@@ -100,8 +102,11 @@ class RewardStatsReporter:
     async def _report(self) -> None:
         while self._calls:
             await asyncio.sleep(REPORT_INTERVAL_S)
-            calls, self._calls, self._n_samples = self._calls, deque(), 0
-            outcomes, self._outcomes = self._outcomes, Counter()
+            calls = self._calls
+            self._calls = deque()
+            self._n_samples = 0
+            outcomes = self._outcomes
+            self._outcomes = Counter()
             try:
                 repeated, is_recording = await self._claim(list_sample_ids(calls))
                 new = skip_repeated(calls, repeated)
@@ -121,7 +126,8 @@ def list_sample_ids(calls: Sequence[FinishedCall]) -> list[int]:
 
 def skip_repeated(calls: Sequence[FinishedCall], repeated: set[int]) -> list[FinishedCall]:
     """Skip the samples that are in `repeated` or an earlier call, and calls that have no others."""
-    seen, new = set(repeated), []
+    seen = set(repeated)
+    new = []
     for call in calls:
         skipped = frozenset(i for i, each in enumerate(call.options.sample_ids) if each in seen)
         seen.update(list_sample_ids([call]))

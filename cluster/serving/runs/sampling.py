@@ -17,7 +17,8 @@ MIN_SAMPLES = 16
 """This many are checked even if the step turns out to be much smaller than those before it."""
 MIN_RATE = 1 / 128
 """The lowest share that is checked, because calls without a step number may never pause."""
-RECENT_STEPS, MAX_JOBS = 4, 1024
+RECENT_STEPS = 4
+MAX_JOBS = 1024
 
 
 class StepSampler:

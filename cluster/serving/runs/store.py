@@ -82,14 +82,17 @@ class HistoryFile:
 
     def _read(self) -> Saved:
         try:
-            content, cause = self._path.read_bytes(), "it is damaged"
+            content = self._path.read_bytes()
+            cause = "it is damaged"
         except (FileNotFoundError, NotADirectoryError):
             return Saved()
         except OSError as error:
-            content, cause = b"", error.strerror or str(error)
+            content = b""
+            cause = error.strerror or str(error)
         if hash(content) == self._known:
             return Saved()
-        saved, self._known = decode(content), hash(content)
+        saved = decode(content)
+        self._known = hash(content)
         self._is_damaged = saved.is_damaged
         if saved.is_damaged:
             while os.path.exists(self._backup):
@@ -113,7 +116,8 @@ class HistoryFile:
                 self._is_damaged = False
                 with atomic_file(self._path) as file:
                     file.write(content)
-                self._known, self.version = hash(content), version
+                self._known = hash(content)
+                self.version = version
         except OSError as error:
             if not self._has_failed:
                 logger.warning(
@@ -159,6 +163,7 @@ def _read_entry(record: dict[str, Any]) -> Entry:
 
 def _convert_run(old: Run) -> Job:
     run = Run(old.job, old.unit, old.recording, old.entries)
-    first, ended_at = run.entries[0], max(entry.ended_at for entry in run.entries)
+    first = run.entries[0]
+    ended_at = max(entry.ended_at for entry in run.entries)
     launch = Launch(first.started_at, ended_at, [""], {"train": run}, first.first)
     return Job(run.job, "", run.unit, [launch])

@@ -75,7 +75,8 @@ class JobTracker:
             number, floor = _number_burst(launch, report)
             report = replace(report, busy=[(max(a, floor), max(b, floor)) for a, b in report.busy])
         else:
-            launch, number = self._find_launch(job, report, report.step, phase), report.step
+            launch = self._find_launch(job, report, report.step, phase)
+            number = report.step
         if phase not in launch.runs:
             shared = job.launches[-2].runs.get(phase) if launch.is_tentative else None
             recording = shared.recording if shared else make_recording_id(job.name, phase, now)
@@ -114,7 +115,8 @@ class JobTracker:
 
     def _find_key(self, report: StepReport, unit: str, now: float) -> tuple[str, str, str]:
         """Unnamed callers share one job once so many are active that they would displace others."""
-        own, shared = (report.job, report.attempt, unit), (report.job, "", unit)
+        own = (report.job, report.attempt, unit)
+        shared = (report.job, "", unit)
         if report.is_named or own in self.jobs:
             return shared if report.is_named else own
         launches = self.jobs[shared].launches if shared in self.jobs else []
@@ -131,7 +133,8 @@ class JobTracker:
         if launch is None:
             return self._add_attempt(job, report, step, phase)
         i = launches.index(launch)
-        later, newest = launches[i + 1 :], launch.get_newest("train")
+        later = launches[i + 1 :]
+        newest = launch.get_newest("train")
         if later and later[0].is_tentative:
             has_paused = later[0].started_at - launch.ended_at >= IDLE_S
             if step < newest or (step == newest and has_paused):
@@ -168,7 +171,8 @@ class JobTracker:
         return launch
 
     def _join_next(self, job: Job, i: int) -> None:
-        launch, later = job.launches[i], job.launches.pop(i + 1)
+        launch = job.launches[i]
+        later = job.launches.pop(i + 1)
         launch.attempts = [*launch.attempts, *later.attempts][-MAX_ATTEMPTS:]
         launch.ended_at = max(launch.ended_at, later.ended_at)
         if launch.first_step is None:
@@ -254,7 +258,9 @@ def _confirm_restart(job: Job, now: float) -> None:
     ]
     in_order = all(a.started_at <= b.started_at for a, b in pairwise(repeated))
     if len(repeated) >= N_REPEATED_STEPS and in_order:
-        launch.is_tentative, launch.first_step = False, repeated[0].first
-        launch.attempts, before.attempts = before.attempts, []
+        launch.is_tentative = False
+        launch.first_step = repeated[0].first
+        launch.attempts = before.attempts
+        before.attempts = []
         for phase, run in launch.runs.items():
             run.recording = make_recording_id(job.name, phase, now)

@@ -26,7 +26,8 @@ class UsageLog:
         if len(self._points) > 1 and before - self._points[-2][0] < self._interval_s:
             self._points.pop()
         if len(self._points) == MAX_POINTS:
-            self._points, self._interval_s = self._points[::2], 2 * self._interval_s
+            self._points = self._points[::2]
+            self._interval_s = 2 * self._interval_s
         held += max(0.0, now - before) * n_replicas * self._gpus
         self._points.append((now, forward_s * self._gpus, held))
 

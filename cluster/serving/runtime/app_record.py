@@ -24,7 +24,8 @@ class AppRecord:
 
     def __init__(self, app: str, name: str, owner: str = REPLICA) -> None:
         self._owner = owner
-        self._app, self._key = app, f"{name}/{app}"
+        self._app = app
+        self._key = f"{name}/{app}"
         self._created_at_ms: int | None = None
 
     def get(self) -> Any:

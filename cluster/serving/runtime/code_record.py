@@ -27,7 +27,9 @@ class CodeRecord:
     """
 
     def __init__(self, app: str, plan_id: str) -> None:
-        self._app, self._plan_id, self._prefix = app, plan_id, f"function_code/{app!r}/"
+        self._app = app
+        self._plan_id = plan_id
+        self._prefix = f"function_code/{app!r}/"
         self.key = self._fetch_key()
 
     def get(self) -> Code | None:
@@ -39,7 +41,8 @@ class CodeRecord:
     def setdefault(self, code: Code) -> Code:
         """Store `code` unless another replica was first, and return what is stored."""
         ray_private.put_gcs_value(self.key, to_bytes(code), overwrite=False)
-        stored, keys = self.get(), ray_private.list_gcs_keys(self._prefix)
+        stored = self.get()
+        keys = ray_private.list_gcs_keys(self._prefix)
         if self._fetch_key() == self.key:
             for outdated in set(keys) - {self.key}:
                 ray_private.delete_gcs_value(outdated)

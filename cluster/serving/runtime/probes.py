@@ -110,7 +110,8 @@ async def iter_completed(
     The timeout is split into `TIMEOUT_SLICES` waits, each at least one event loop iteration long.
     An overloaded loop thus waits longer, and still sees the responses that have arrived.
     """
-    pending, n_slices = set(futures), 0
+    pending = set(futures)
+    n_slices = 0
     while pending and n_slices < TIMEOUT_SLICES:
         done, pending = await asyncio.wait(
             pending, timeout=timeout_s / TIMEOUT_SLICES, return_when=asyncio.FIRST_COMPLETED
@@ -175,7 +176,8 @@ class ModelProbe:
         return await self._query_replicas()  # the first replica may have started just now
 
     def _read_standby(self) -> None:
-        served, app = self._record.read().served, self._replicas.app_name
+        served = self._record.read().served
+        app = self._replicas.app_name
         is_normal = served is not None and is_on_standby(fetch_replica_overview(app))
         self._last_standby = served, is_normal, time.monotonic()
 

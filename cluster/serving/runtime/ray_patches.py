@@ -277,7 +277,8 @@ def filter_log_lines(keep: Callable[[str], bool], apps: Sequence[str] = ()) -> I
         return run
 
     def replace_handler(dispatcher: Any, name: str, handle: Callable[[Any], None]) -> None:
-        add, remove = dispatcher.add_handler, dispatcher.remove_handler
+        add = dispatcher.add_handler
+        remove = dispatcher.remove_handler
         remove(name)
         add(name, handle)
 

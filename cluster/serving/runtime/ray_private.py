@@ -166,7 +166,8 @@ def find_local_addresses() -> list[str]:
     from ray._private import services
 
     untyped: Any = services
-    latest, running = untyped.find_bootstrap_address(None), sorted(untyped.find_gcs_addresses())
+    latest = untyped.find_bootstrap_address(None)
+    running = sorted(untyped.find_gcs_addresses())
     return [latest] if latest in running else running
 
 
@@ -273,7 +274,8 @@ def get_deployment_start_ms(app: str, deployment: str) -> int | None:
 def get_deployment_block(app: str, deployment: str) -> dict[str, Any]:
     """Return an existing deployment's replica count and actor options, as in a config file."""
     info = _get_deployment_info(app, deployment)
-    config, scaling = info.deployment_config, info.deployment_config.autoscaling_config
+    config = info.deployment_config
+    scaling = info.deployment_config.autoscaling_config
     block = {"ray_actor_options": info.replica_config.ray_actor_options}
     block["max_replicas_per_node"] = info.replica_config.max_replicas_per_node
     if scaling is None:
@@ -337,7 +339,8 @@ def compare_with_target(
     """
     from ray.serve._private import constants
 
-    info, refs = _get_deployment_info(app, deployment), {}
+    info = _get_deployment_info(app, deployment)
+    refs = {}
     for name in actors if info else ():
         with suppress(ValueError):  # The replica has exited.
             actor: Any = ray.get_actor(name, constants.SERVE_NAMESPACE)
@@ -427,7 +430,8 @@ def sends_in_java_format(replica_class: type) -> bool:
     """Return whether this subclass of `RunningReplica` calls a Python replica as a Java one."""
     from ray.serve.request_router import PendingRequest
 
-    replica, transport = replica_class(MagicMock(is_cross_language=False)), MagicMock()
+    replica = replica_class(MagicMock(is_cross_language=False))
+    transport = MagicMock()
     request = PendingRequest(args=[b""], kwargs={}, metadata=MagicMock(), future=MagicMock())
     with patch.object(replica, "_get_replica_wrapper", return_value=transport):
         replica.try_send_request(request, with_rejection=False)

@@ -25,7 +25,8 @@ def record_release() -> None:
 
 def compute_digest() -> str:
     """Return a digest of the package's source files, as they are on disk now."""
-    root, digest = Path(cluster.__file__).parent, hashlib.sha256()
+    root = Path(cluster.__file__).parent
+    digest = hashlib.sha256()
     for path in sorted(root.rglob("*.py")):
         try:
             digest.update(path.relative_to(root).as_posix().encode() + path.read_bytes())
@@ -39,7 +40,8 @@ def make_release_reader() -> Callable[[object], dict[str, Any] | None]:
 
     It works in every release, and returns None if the process has not imported the package.
     """
-    own_name, own_path = __name__, Path(__file__).relative_to(Path(cluster.__file__).parent).parts
+    own_name = __name__
+    own_path = Path(__file__).relative_to(Path(cluster.__file__).parent).parts
 
     def read(_: object) -> dict[str, Any] | None:  # Nested, so that it is pickled by value.
         import re
@@ -49,7 +51,8 @@ def make_release_reader() -> Callable[[object], dict[str, Any] | None]:
         package: Any = sys.modules.get("cluster")
         if not hasattr(package, "__version__"):
             return None
-        init, module = Path(package.__file__), sys.modules.get(own_name)
+        init = Path(package.__file__)
+        module = sys.modules.get(own_name)
         found = re.search(r'__version__ = "(.+)"', init.read_text() if init.exists() else "")
         installed = found[1] if found else package.__version__
         if module is not None and (digest := module.loaded_digest):

@@ -45,7 +45,8 @@ class StandbyRecord:
 
     def __init__(self, app: str) -> None:
         self._app = app
-        self._record, self._published = AppRecord(app, "served"), AppRecord(app, "weights")
+        self._record = AppRecord(app, "served")
+        self._published = AppRecord(app, "weights")
         self._written: ServedModel | None = None
 
     def read(self) -> Standby:

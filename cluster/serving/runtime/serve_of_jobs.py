@@ -9,7 +9,8 @@ from cluster.serving.runtime import ray_private
 
 OWN_SERVE_KEY = "serve-of-jobs"
 """The GCS key with the id of its controller."""
-POLL_INTERVAL_S, LEAVE_TIMEOUT_S = 1.0, 30.0
+POLL_INTERVAL_S = 1.0
+LEAVE_TIMEOUT_S = 30.0
 
 
 def is_serve_of_jobs() -> bool:

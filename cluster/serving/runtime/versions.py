@@ -84,7 +84,8 @@ def check_protobuf() -> None:
     Ray Serve 2.55 reads `FieldDescriptor.label`, which protobuf 7 removed. Ray declares no upper
     bound, and a package cannot make one requirement depend on the version of another.
     """
-    ray, protobuf = version("ray"), version("protobuf")
+    ray = version("ray")
+    protobuf = version("protobuf")
     if _major_minor(ray) < (2, 56) and _major_minor(protobuf) >= (7, 0):
         raise ConfigError(
             f"Ray Serve {ray} does not work with protobuf {protobuf}. To fix this, run: "

@@ -97,7 +97,8 @@ def _render_steps(
 
 
 def _make_caption(run: RunSummary) -> str:
-    steps, parts = run.steps, []
+    steps = run.steps
+    parts = []
     elapsed_s = steps[-1].ended_at - steps[0].started_at
     waited_s = sum(step.waited_s * step.n_steps for step in steps)
     # Steps that overlap, as in asynchronous training, count the same seconds more than once.

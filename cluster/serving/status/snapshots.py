@@ -198,11 +198,13 @@ def from_record(record: Mapping[str, Any]) -> Snapshot:
 
 def throughput(before: Snapshot, after: Snapshot) -> Throughput | None:
     """Return the throughput between two snapshots, or None if a batcher was down or restarted."""
-    old, new = before.totals, after.totals
+    old = before.totals
+    new = after.totals
     seconds = after.at - before.at
     if old is None or new is None or new.batches < old.batches or seconds <= 0:
         return None
-    batches, tokens = new.batches - old.batches, new.tokens - old.tokens
+    batches = new.batches - old.batches
+    tokens = new.tokens - old.tokens
     return Throughput(
         seconds=seconds,
         items_per_s=(new.items - old.items) / seconds,

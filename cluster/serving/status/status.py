@@ -290,7 +290,8 @@ def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> 
             if job.last_report > stats.jobs.setdefault(name, job).last_report:
                 stats.jobs[name] = job
     stats.outcomes += Counter({("reward", kind): n_replaced_totals for kind in OUTCOMES[1:]})
-    jobs, current = {}, {}
+    jobs = {}
+    current = {}
     for name, job in stats.jobs.items():
         steps = job.health.latest()
         jobs[name] = {step: report(moments) for step, moments in steps.items()}

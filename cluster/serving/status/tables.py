@@ -116,7 +116,8 @@ def _render_shared_gpus(now: Snapshot) -> Block:
 def _describe_queue(now: Snapshot, rates: Throughput | None) -> Iterator[tuple[str, str]]:
     if now.deployments and all(each.name != REPLICA for each in now.deployments):
         return  # A service without a model has no batches.
-    queue, totals = now.queue, now.totals
+    queue = now.queue
+    totals = now.totals
     if queue is not None:
         yield "queued", f"{queue.queued_items:,} chats, {queue.queued_tokens:,} tokens"
         yield "being scored", f"{queue.running_tokens:,} tokens"

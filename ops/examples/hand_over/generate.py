@@ -22,7 +22,8 @@ def main() -> None:
         prompts = [json.loads(line)["prompt"] for line in lines if line.strip()]
     chats = [[{"role": "user", "content": p}] if isinstance(p, str) else p for p in prompts]
     llm = LLM(args.policy, **args.engine)
-    tokenizer, limit = llm.get_tokenizer(), llm.llm_engine.model_config.max_model_len
+    tokenizer = llm.get_tokenizer()
+    limit = llm.llm_engine.model_config.max_model_len
     ids = tokenizer.apply_chat_template(chats, add_generation_prompt=True, return_dict=False)
     chats = [chat for chat, tokens in zip(chats, ids, strict=True) if len(tokens) < limit]
     print(f"skipped {len(prompts) - len(chats)} prompts that fill the model's {limit} tokens")

@@ -37,7 +37,8 @@ async def check(args: Any) -> None:
     strategy = SimpleNamespace(args=args, print=print, is_rank_0=lambda: False)
     tokenizer: Any = AutoTokenizer.from_pretrained(args.actor.model_name_or_path)
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
-    executor, longest = SingleTurnAgentExecutor(args.reward.remote_url), args.data.max_len
+    executor = SingleTurnAgentExecutor(args.reward.remote_url)
+    longest = args.data.max_len
 
     async def sample(prompt: str, text: str, ends: bool) -> Any:
         ids = tokenizer.encode(text + tokenizer.eos_token * ends, add_special_tokens=False)

@@ -43,7 +43,8 @@ def write_prompts(path: Path, chats: list[Any]) -> None:
 
 def train(method: str, folder: Path, name: str, flags: str) -> Path:
     """Run `trl METHOD --config ...` in this process and return the adapter's folder."""
-    script, out = import_module(f"trl.scripts.{method}"), folder / f"{method}-{name}"
+    script = import_module(f"trl.scripts.{method}")
+    out = folder / f"{method}-{name}"
     recipe = Path(__file__).with_name(f"trl_{method}.yaml")
     paths = ["--config", recipe, "--output_dir", out]
     paths += ["--model_name_or_path", folder / "start", "--dataset_name", folder / "prompts"]

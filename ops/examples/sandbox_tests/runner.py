@@ -41,7 +41,9 @@ def run_cases(limits: dict[str, int]) -> None:
                         return True
         return False
 
-    job, slept_s, cpu_s = json.loads(Path("job.json").read_text()), 0, 0.0
+    job = json.loads(Path("job.json").read_text())
+    slept_s = 0
+    cpu_s = 0.0
     Path("job.json").unlink()
     found = []
     for code, stdin, kind in job["cases"]:
@@ -60,11 +62,14 @@ def run_cases(limits: dict[str, int]) -> None:
                 is_killed = child.wait(limits["wall_s"]) == -9
                 is_starved = False
             except subprocess.TimeoutExpired:
-                is_killed, is_starved = False, is_waiting_for_machine(child.pid)
+                is_killed = False
+                is_starved = is_waiting_for_machine(child.pid)
                 slept_s += limits["wall_s"]
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(child.pid, 9)
-            status, before_s, cpu_s = child.wait(), cpu_s, sum(os.times()[2:4])
+            status = child.wait()
+            before_s = cpu_s
+            cpu_s = sum(os.times()[2:4])
             if is_starved or (is_killed and cpu_s - before_s < limits["cpu_s"]):
                 sys.exit("the sandbox has too little CPU time or memory")
             output.seek(0)

@@ -19,7 +19,8 @@ CONFIGS = {
     method: yaml.safe_load(Path(__file__).with_name(f"{method}.yaml").read_text())
     for method in ("raft", "dpo", "ppo")
 }
-START, REWARD = CONFIGS["raft"]["policy"], CONFIGS["raft"]["reward"]
+START = CONFIGS["raft"]["policy"]
+REWARD = CONFIGS["raft"]["reward"]
 MAX_NEW_TOKENS = CONFIGS["raft"]["raft"]["sampling"]["max_new_tokens"]
 COLUMNS = ("reward", "second", "kl")
 
@@ -47,12 +48,14 @@ def sample(policy: str, chats: list[Any]) -> Rows:
     plain = {"do_sample": True, "temperature": 1.0, "top_k": 0, "top_p": 1.0}
     outputs = {"return_dict_in_generate": True, "output_logits": True}
     out = model.generate(**inputs, **plain, **outputs, max_new_tokens=MAX_NEW_TOKENS)
-    rows, width = [], inputs["input_ids"].shape[1]
+    rows = []
+    width = inputs["input_ids"].shape[1]
     for i, chat in enumerate(chats):
         ids = out.sequences[i, width:].tolist()
         if finished := tokenizer.eos_token_id in ids:
             ids = ids[: ids.index(tokenizer.eos_token_id) + 1]
-        kl, n = 0.0, len(ids)
+        kl = 0.0
+        n = len(ids)
         if policy != START:
             prompt = inputs["input_ids"][i][inputs["attention_mask"][i].bool()].tolist()
             before = start(torch.tensor([prompt + ids[:-1]]), logits_to_keep=n).logits[0]

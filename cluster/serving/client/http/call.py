@@ -78,12 +78,11 @@ DEFAULT_URL = "http://127.0.0.1:8000"
 """The default address of `reward-cluster serve`."""
 DEFAULT_TIMEOUT_S = DEFAULT_PATIENCE_S
 SCORE_PATH = "/v1/score"
-SLEEP_ROUTE, WAKE_ROUTE, IS_SLEEPING_ROUTE = (
-    ("POST", "/sleep"),
-    ("POST", "/wake_up"),
-    ("GET", "/is_sleeping"),
-)
-READY_ROUTE, MODEL_ROUTE = ("GET", "/readyz"), ("GET", "/v1/model")
+SLEEP_ROUTE = ("POST", "/sleep")
+WAKE_ROUTE = ("POST", "/wake_up")
+IS_SLEEPING_ROUTE = ("GET", "/is_sleeping")
+READY_ROUTE = ("GET", "/readyz")
+MODEL_ROUTE = ("GET", "/v1/model")
 STATUS_ROUTE = "GET", "/v1/status"
 REWARD_PLAN_ROUTE = ("GET", REWARD_PLAN_PATH)
 FUNCTION_INPUTS_ROUTE = "GET", "/v1/function_inputs"
@@ -476,9 +475,11 @@ class ScoreCall:
 
     def _handle_polling(self, status: int, body: Mapping[str, Any], indices: list[int]) -> bool:
         """Update the polling state, and return whether the response says nothing else."""
-        polling, self.pause_s = self._polling, 0.0
+        polling = self._polling
+        self.pause_s = 0.0
         if status == 202 and isinstance(body.get("poll"), str):
-            entries, self._has_polled = body.get("finished", []), True
+            entries = body.get("finished", [])
+            self._has_polled = True
             is_new = not polling.token
             polling.accept(body["poll"], len(entries))
             if is_new:
@@ -551,7 +552,8 @@ class ScoreCall:
         """Send a request with retryable errors again, unless the service has retried them."""
         if body.get("retried") or not any(getattr(each, "retryable", False) for each in results):
             return False
-        pause_s, now = response.parse_retry_after(), self._clock()
+        pause_s = response.parse_retry_after()
+        now = self._clock()
         self._resend_until = self._resend_until or self._deadline or now + self._retry_timeout_s
         self.pause_s = pause_s if now + pause_s < self._resend_until else 0.0
         return bool(self.pause_s)

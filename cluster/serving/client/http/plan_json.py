@@ -71,7 +71,8 @@ def _strip_credentials(reward: RewardConfig) -> RewardConfig:
     """Remove a judge's URL query and redact its options, since servers take API keys in both."""
     if reward.judge is None:
         return reward
-    url, options = reward.judge.url.partition("?")[0], redact(reward.judge.options)
+    url = reward.judge.url.partition("?")[0]
+    options = redact(reward.judge.options)
     return replace(reward, judge=replace(reward.judge, url=url, options=options))
 
 

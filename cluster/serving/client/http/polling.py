@@ -16,8 +16,10 @@ from typing import Any
 
 from cluster.serving.progress import Progress
 
-WAIT_HEADER, POLL_HEADER = "X-Reward-Wait-S", "X-Reward-Poll"
-PATIENCE_HEADER, RECEIVED_HEADER = "X-Reward-Patience-S", "X-Reward-Received"
+WAIT_HEADER = "X-Reward-Wait-S"
+POLL_HEADER = "X-Reward-Poll"
+PATIENCE_HEADER = "X-Reward-Patience-S"
+RECEIVED_HEADER = "X-Reward-Received"
 DEFAULT_PATIENCE = "default"
 """The value of `PATIENCE_HEADER` that leaves the patience to the service."""
 NO_RESPONSE = "it does not respond"
@@ -42,7 +44,8 @@ class Polling:
     """
 
     def __init__(self, patience_s: float | None, wants_parts: bool) -> None:
-        self._patience_s, self._wants_parts = patience_s, wants_parts
+        self._patience_s = patience_s
+        self._wants_parts = wants_parts
         self._n_losses = self.n_received = 0
         self.token = ""
         self.service_has_patience = False
@@ -71,7 +74,8 @@ class Polling:
 
     def lose(self) -> None:
         """Note that the service no longer has the request, which must be sent again."""
-        self.token, self._n_losses = "", self._n_losses + 1
+        self.token = ""
+        self._n_losses = self._n_losses + 1
 
 
 def make_cancel_headers(token: str) -> dict[str, str]:
@@ -81,7 +85,8 @@ def make_cancel_headers(token: str) -> dict[str, str]:
 
 def parse_progress(body: Mapping[str, Any], now: float) -> Progress | None:
     """Return the progress that a 202 or 429 response reports, if any."""
-    cause, idle_s = body.get("cause"), body.get("idle_s")
+    cause = body.get("cause")
+    idle_s = body.get("idle_s")
     if not isinstance(cause, str):
         return None
     return (

@@ -23,7 +23,8 @@ from cluster.serving.calls import CallOptions
 from cluster.serving.client.identity import JOB_VARIABLE
 from cluster.types import ChatWithTools, Conversation
 
-_JOINED, _PREFILLED = b',"joined":true}', b',"joined":false}'
+_JOINED = b',"joined":true}'
+_PREFILLED = b',"joined":false}'
 
 
 class ItemWithImages(bytes):
@@ -127,7 +128,8 @@ def _to_json(value: dict[str, Any]) -> bytes:
 
 
 def _to_item(sample: Sample, validate: Reader) -> dict[str, Any]:
-    checked, options = validate(sample), {}
+    checked = validate(sample)
+    options = {}
     if isinstance(checked, ChatWithTools):
         named = {"tools": checked.tools, "chat_template_kwargs": checked.template_kwargs}
         options = {name: value for name, value in named.items() if value}

@@ -105,7 +105,8 @@ class RequestQueue:
         """Omit the keys that a service before 0.3.0 rejects, and return whether any was used."""
         items = {i: without_joined(item) for i, item in self._items.items()}
         was_used = bool(self._ids) or items != self._items
-        self._items, self._ids = items, {}
+        self._items = items
+        self._ids = {}
         return was_used
 
 
@@ -136,8 +137,10 @@ def _pack(
         if not requests or is_full or n_bytes + size + added > MAX_BODY_BYTES:
             requests.append([])
             n_items = n_bytes = 0
-            sent, added = set(), sum(map(len, images.values()))
+            sent = set()
+            added = sum(map(len, images.values()))
         requests[-1].append(group)
-        n_items, n_bytes = n_items + len(group), n_bytes + size + added
+        n_items = n_items + len(group)
+        n_bytes = n_bytes + size + added
         sent.update(images)
     return requests

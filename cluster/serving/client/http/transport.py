@@ -125,7 +125,8 @@ class HttpTransport:
     async def close(self) -> None:
         """Close the client permanently. Calls in flight fail with `RuntimeError`."""
         self._closed = True
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             for transport in list(self._in_flight):
                 transport.abort()
@@ -372,7 +373,8 @@ class HttpTransport:
 
     def _discard_session(self) -> None:
         """Close the session from synchronous code, without waiting for its connections."""
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is None or self._loop is None:
             return
         closing = session.close()

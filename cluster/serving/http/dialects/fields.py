@@ -96,7 +96,8 @@ def parse_pairs(first: Any, second: Any, names: tuple[str, str]) -> Conversation
 
     A single prompt is paired with every response.
     """
-    prompts, responses = _as_list(first), _as_list(second)
+    prompts = _as_list(first)
+    responses = _as_list(second)
     if not prompts or not responses:
         raise InvalidInput(f"`{names[0]}` and `{names[1]}` must each have at least one text")
     if len(prompts) == 1:

@@ -114,7 +114,8 @@ def _make_probe_handler(service: Service, probe: Probe) -> Any:
                 ),
                 request.scope,
             )
-        status, body = probe.status, probe.render(service.config)
+        status = probe.status
+        body = probe.render(service.config)
         content = b"" if body is None else to_json(body)
         return Response(content, status, media_type=None if body is None else "application/json")
 

@@ -34,7 +34,8 @@ ERROR_TYPES = {413: "Validation", 422: "Validation", 429: "Overloaded", 503: "Un
 def _parse(body: Body) -> Parsed:
     if parse_flag(body, "truncate", default=False):
         raise InvalidInput(f"`truncate` must be false or null; {TRUNCATION_HINT}")
-    raw, inputs = parse_flag(body, "raw_scores", default=False), body["inputs"]
+    raw = parse_flag(body, "raw_scores", default=False)
+    inputs = body["inputs"]
     if isinstance(inputs, list) and any(isinstance(each, list) for each in inputs):
         return Parsed((catch_invalid(_parse_item, each) for each in inputs), (raw, True))
     return Parsed([_parse_item(inputs)], (raw, False))

@@ -35,7 +35,9 @@ def _parse_openrlhf(body: Body) -> Parsed:
     but the first. One request per sample does not recompute a shared prompt, because the service
     batches requests with the same prompt together.
     """
-    query, prompts, labels = body["query"], body.get("prompts"), body.get("labels")
+    query = body["query"]
+    prompts = body.get("prompts")
+    labels = body.get("labels")
     if isinstance(query, str):
         samples = map(_parse_sample, parse_texts([query], "query"), [prompts])
         return Parsed(samples, options="scalar", **_parse_labels([labels]))
@@ -78,7 +80,8 @@ def _parse_slime(body: Body) -> Parsed:
 
     `prompt` is text or messages, and `response` is the completion.
     """
-    prompt, response = get_required(body, "prompt"), body["response"]
+    prompt = get_required(body, "prompt")
+    response = body["response"]
     if not isinstance(response, str):
         raise InvalidInput(f"`response` must be a string, not {describe_json_type(response)}")
     chat: Any = prompt if isinstance(prompt, str) else check_messages_field(prompt, "prompt")

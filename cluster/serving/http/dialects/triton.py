@@ -37,7 +37,8 @@ from cluster.serving.http.errors import escape_invalid_utf8
 from cluster.serving.http.json_body import parse_token_ids
 from cluster.types import Conversation
 
-MODEL_NAME, MODEL_VERSION = "reward_model", "1"
+MODEL_NAME = "reward_model"
+MODEL_VERSION = "1"
 MODEL_PATHS = (f"/v2/models/{MODEL_NAME}", f"/v2/models/{MODEL_NAME}/versions/{MODEL_VERSION}")
 INPUT_DATATYPES = {
     "sentences": "BYTES",

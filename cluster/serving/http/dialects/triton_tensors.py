@@ -105,7 +105,8 @@ def parse_tensors(value: Any, datatypes: Mapping[str, str]) -> dict[str, Tensor]
 def _parse_tensor(name: str, spec: Mapping[str, Any], datatype: str) -> Tensor:
     if spec.get("datatype") != datatype:
         raise InvalidInput(f"the input {name} must have the datatype {datatype}")
-    shape, data = spec.get("shape"), spec.get("data")
+    shape = spec.get("shape")
+    data = spec.get("data")
     if (
         not isinstance(shape, list)
         or len(shape) not in (1, 2)
@@ -136,7 +137,8 @@ def _flatten(data: list[Any]) -> list[Any]:
 
 
 def _decode_strings(name: str, data: bytes) -> list[bytes]:
-    strings, offset = list[bytes](), 0
+    strings = list[bytes]()
+    offset = 0
     while offset < len(data):
         end = offset + 4
         if end <= len(data):

@@ -197,7 +197,8 @@ def _truncate_ids(conversation: Any, body: Body) -> Any:
 
     A limit on text input raises InvalidInput: only the `engine.truncate` setting truncates text.
     """
-    limit, side = body.get("truncate_prompt_tokens"), body.get("truncation_side", "left")
+    limit = body.get("truncate_prompt_tokens")
+    side = body.get("truncation_side", "left")
     if limit in (None, MODEL_MAX_LENGTH) or isinstance(conversation, InvalidInput):
         return conversation
     if type(limit) is not int or limit < 1 or not isinstance(conversation, np.ndarray):
@@ -223,7 +224,8 @@ def _parse_score(body: Body) -> Parsed:
 
 
 def _parse_rerank(body: Body) -> Parsed:
-    query, documents = check_text_field(body["query"], "query"), get_required(body, "documents")
+    query = check_text_field(body["query"], "query")
+    documents = get_required(body, "documents")
     if not isinstance(documents, list) or not documents:
         raise InvalidInput("`documents` must be a list of at least one text")
     texts = [each.get("text") if isinstance(each, dict) else each for each in documents]
@@ -295,9 +297,11 @@ def _render_classify_entry(
     index: int, value: float, score: Score | None, options: _Options
 ) -> dict[str, Any]:
     """Render one `/classify` entry. Its `label` is the class with the highest value."""
-    labels, probs = ["LABEL_0"], [value]
+    labels = ["LABEL_0"]
+    probs = [value]
     if score is not None and score.objectives and not score.components:
-        labels, probs = list(score.objectives), list(score.objectives.values())
+        labels = list(score.objectives)
+        probs = list(score.objectives.values())
         if options.softmax:
             largest = max(probs)
             powers = [math.exp(each - largest) for each in probs]
