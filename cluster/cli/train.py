@@ -26,9 +26,10 @@ if TYPE_CHECKING:
     from cluster.rlhf.training.trainer import OnStep, StepReport
 
 
-MIN_GENERATED_ACCURACY, MIN_REAL_ACCURACY = 0.9, 0.85
-"""The held-out accuracy that the built-in test model must reach after `train --preset tiny`: on
-synthetic chats and on real dialogues, respectively."""
+MIN_GENERATED_ACCURACY = 0.9
+"""The held-out accuracy on synthetic chats that `train --preset tiny` must reach."""
+MIN_REAL_ACCURACY = 0.85
+"""The same on real dialogues."""
 PRESET_SETTINGS = {"out", "max_steps"}
 """The settings that may be combined with `--preset`."""
 

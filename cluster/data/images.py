@@ -101,7 +101,8 @@ class ImageTable:
         value = unwrap_source(source)
         if id(value) not in self._digests:
             # Holding a reference to the value keeps its id from being reused.
-            self._digests[id(value)] = value, (digest := _compute_digest(value))
+            digest = _compute_digest(value)
+            self._digests[id(value)] = value, digest
             if is_data_uri(value):
                 self._uris.setdefault(digest, value)
         return self._digests[id(value)][1]

@@ -186,7 +186,8 @@ def _split_between_groups(
             "--groups with a group reward reads the input twice; save standard input to a file"
         )
     sizes = count_group_rows(map(_parse_row, read_texts(source, 0)), column)
-    n_groups = bisect_right(ends := list(accumulate(sizes)), skip)
+    ends = list(accumulate(sizes))
+    n_groups = bisect_right(ends, skip)
     start = ends[n_groups - 1] if n_groups else 0
 
     def read_blocks() -> Iterator[list[RowText]]:

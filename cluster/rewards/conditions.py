@@ -20,7 +20,8 @@ def check_condition(plan: RewardPlan, name: str, row: Mapping[str, Component]) -
     error = None
     source = describe_source(config)
     for other, wanted in (config.when or {}).items():
-        value = (component := row[other]).value
+        component = row[other]
+        value = component.value
         if value is None and component.code != NotApplicable.code:
             cause = component_error(component)
             value = plan.rewards[other].if_failed if cause.sample_fault else None

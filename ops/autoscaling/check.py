@@ -211,7 +211,8 @@ def main(
         for step in range(1, steps + 1):
             before = meter.gpu_s
             factor = 1.6 if validate_every and (step - 1) % validate_every == 0 else 1
-            time.sleep(paused_s := factor * pause_s * pauses.uniform(0.9, 1.1) if step > 1 else 0)
+            paused_s = factor * pause_s * pauses.uniform(0.9, 1.1) if step > 1 else 0
+            time.sleep(paused_s)
             meter.log(f"step {step} starts")
             waited_s = run_step(client, calls, rng)
             held_before_s = held_s

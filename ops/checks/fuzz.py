@@ -53,11 +53,14 @@ from cluster.serving.http.request_parser import (
 )
 from cluster.types import Dialect
 
-REPEATS, GROWTH = 500, 8
-"""A case repeats its parts `REPEATS` times, and then `GROWTH` times as often."""
-MAX_SLOWDOWN, MIN_SECONDS, MAX_SECONDS = 4 * GROWTH, 0.1, 5.0
-"""The larger run fails if it is over `MAX_SLOWDOWN` times slower and takes over `MIN_SECONDS` of
-CPU time. Any run is stopped after `MAX_SECONDS`."""
+REPEATS = 500
+"""A case repeats its parts this often, and then `GROWTH` times as often."""
+GROWTH = 8
+MAX_SLOWDOWN = 4 * GROWTH
+"""The larger run fails if it is this much slower, and takes over `MIN_SECONDS` of CPU time."""
+MIN_SECONDS = 0.1
+MAX_SECONDS = 5.0
+"""Any run is stopped after this time."""
 
 TEMPLATE = (
     "{% if tools %}<|im_start|>system\n{% for tool in tools %}{{ tool | tojson }}\n{% endfor %}"

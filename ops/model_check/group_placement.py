@@ -111,7 +111,8 @@ class Gpu:
                 batch = self._engine.pack_batch(part)
                 with self._engine.prefix_cache.use(batch, part):
                     n_tokens += batch.n_unique_tokens
-            await asyncio.sleep(seconds := n_tokens / TOKENS_PER_S)
+            seconds = n_tokens / TOKENS_PER_S
+            await asyncio.sleep(seconds)
         self.n_computed += n_tokens
         items = [ItemResult(0, 0, seconds, Source("m", "r", "invariant"))] * len(chats)
         result = BatchResult.from_items(items, "load")

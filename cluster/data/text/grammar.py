@@ -30,9 +30,11 @@ _DEFINITION_KEYS = (("type", "function"), ("name", "parameters"), ("name", "desc
 _WORD = re.compile(r"""[^\s<>"'`(){}\[\],=]{1,200}""")
 _DATE = re.compile(r"[^\n]{1,40}")
 _VALUE_START = re.compile(r"[-\d\[{]|[Tt]rue|[Ff]alse|null|None")
-WORK_PER_CHAR, MIN_WORK, STEP_WORK = 40, 100_000, 100
-"""A search gives up after visiting `MIN_WORK + WORK_PER_CHAR * len(text)` characters, where each
-step counts as `STEP_WORK` more. Its time is thus linear in the length of the text."""
+WORK_PER_CHAR = 40
+"""A search gives up after `MIN_WORK + WORK_PER_CHAR * len(text)` characters: in linear time."""
+MIN_WORK = 100_000
+STEP_WORK = 100
+"""The characters that each step of a search counts in addition."""
 
 
 class Edge(NamedTuple):

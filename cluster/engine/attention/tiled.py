@@ -32,9 +32,10 @@ BF16_FEATURES = ("avx512f", "avx512bw", "avx512vl", "avx512bf16")
 AMX_FEATURES = ("amx-tile", "amx-bf16")
 FLOAT32_FEATURES = (("avx512f", "avx512dq", "avx512vl"), ("avx2",), ())
 """The CPU feature sets for which the float32 kernel can be compiled, fastest first."""
-SPAN, MAX_SIZE = 32, 256
-"""How many keys `tiled.cpp` stores together as one block, and the largest head size that it
-supports. Both must match the constants in the C++ source."""
+SPAN = 32
+"""The keys that `tiled.cpp` stores as one block. It must match the C++ source."""
+MAX_SIZE = 256
+"""The largest head size that `tiled.cpp` supports. It must match the C++ source."""
 SIZE_STEP = {torch.bfloat16: 32, torch.float32: 8}
 """The head size must be a multiple of this."""
 NO_WINDOW = 2**30

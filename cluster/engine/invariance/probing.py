@@ -31,10 +31,10 @@ GPU_ANCHOR_ROWS = 4096
 
 _SHIFTS = (0, 1, 2, 3, 5, 7, 13)
 
-ROW_STEP, FINE_ROW_STEP = 128, 64
-"""CPU batches of up to `ANCHOR_ROWS` tokens are padded to a multiple of one of these steps.
-`FINE_ROW_STEP` is used if the thread count is not a power of two. It is also the smallest padded
-size."""
+ROW_STEP = 128
+"""CPU batches of up to `ANCHOR_ROWS` tokens are padded to a multiple of this."""
+FINE_ROW_STEP = 64
+"""The step if the thread count is not a power of two, and the smallest padded size."""
 
 _PERIOD = 61
 """The test input of a matmul repeats this many distinct random rows. The number is prime, so each

@@ -24,9 +24,12 @@ from cluster.evaluation.sources import SourcedRow
 from cluster.evaluation.suite import Item, Judged, Suite, group_by
 
 TIES = "Ties"
-ACCURACY, MARGIN, TIE_BREAK = 0.30, 0.20, 0.01
-"""The weights in the score of RewardBench 2's Ties subset: of each of its two accuracy terms, of
-each of its two reward-margin terms, and of its tie-breaking term. See `TiesScore`."""
+ACCURACY = 0.30
+"""The weight of each of the two accuracy terms of the Ties subset. See `TiesScore`."""
+MARGIN = 0.20
+"""The weight of each of its two reward-margin terms."""
+TIE_BREAK = 0.01
+"""The weight of its tie-breaking term."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,8 +40,10 @@ from cluster.serving.names import REPLICA, routers
 from cluster.serving.protocol import BatchResult, ItemResult, Source, from_bytes, to_bytes
 from cluster.types import EncodedBatch
 
-SEQUENCES, TOKENS = 64, 500
-"""Sequences per call, and tokens per sequence."""
+SEQUENCES = 64
+"""Sequences per call."""
+TOKENS = 500
+"""Tokens per sequence."""
 TOKEN_BUDGET = 16384
 """Tokens per forward pass."""
 MAX_BATCHERS = 64

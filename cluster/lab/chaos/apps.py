@@ -31,8 +31,10 @@ from cluster.serving.deployment.serve_config import POLICY_IMPORT_PATH
 from cluster.serving.status.status import snapshot
 from cluster.types import Conversation
 
-TARGET_APP, BYSTANDER_APP = "chaos", "bystander"
-"""The names of the app that receives faults and of the app that must stay unaffected."""
+TARGET_APP = "chaos"
+"""The application that receives faults."""
+BYSTANDER_APP = "bystander"
+"""The application that must stay unaffected."""
 N_REPLICAS = 2
 N_CHECKPOINTS = 3
 MAX_HTTP_ITEMS = 8

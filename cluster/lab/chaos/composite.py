@@ -21,8 +21,9 @@ KEYWORD = "bread"
 UNGRADABLE = "never"
 """The test's reward function, `grade`, fails on purpose for responses that start with this word.
 Only for those responses may the service use the fallback reward, `SUBSTITUTE`."""
-GROUP_REWARD, GROUP_SIZE = "brevity", 4
-"""The group reward, which only the calls that send groups select, and the size of their groups."""
+GROUP_REWARD = "brevity"
+"""The group reward, which only the calls that send groups select."""
+GROUP_SIZE = 4
 
 
 def grade(response: str, outage: bool = False, **_: Any) -> float:

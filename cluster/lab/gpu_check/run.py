@@ -110,7 +110,8 @@ def _list_configs(base: EngineConfig, options: Options) -> Iterator[EngineConfig
         return
     has_fp8 = options.device == "cpu" or torch.cuda.get_device_capability() >= (8, 9)
     for numerics in options.chosen or get_args(Numerics):
-        yield (config := replace(base, numerics=numerics))
+        config = replace(base, numerics=numerics)
+        yield config
         if numerics != "reference":
             yield replace(config, cuda_graph_rows=GRAPH_ROWS)
         if numerics == "invariant":

@@ -61,9 +61,10 @@ FOREIGN_TEXTS = 200
 RUN_SEED_STRIDE = 1000
 """A training stage may train several times on different data and average the weights. Each of these
 runs adds this number to the previous run's data seed."""
-CHECK_GROUPS, CHECK_DIALOGUES = 20, 60
-"""The size of the held-out set whose accuracy is logged during training. It has `CHECK_GROUPS`
-generated prompts per task type, and `CHECK_DIALOGUES` real dialogues."""
+CHECK_GROUPS = 20
+"""The generated prompts per task type in the held-out set whose accuracy training logs."""
+CHECK_DIALOGUES = 60
+"""The real dialogues in that set."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

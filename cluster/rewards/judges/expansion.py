@@ -12,8 +12,10 @@ from cluster.rewards.judges.prompt import Prompt
 from cluster.rewards.judges.tasks import Round, Task
 from cluster.rewards.judges.verdict import Result
 
-WINDOW_PROMPTS, WINDOW_CHARS, WINDOW_S = 512, 250_000, 0.1
-"""A window ends when it has this many prompts or characters, or has taken this long to render."""
+WINDOW_PROMPTS = 512
+"""A window ends at this many prompts, at `WINDOW_CHARS`, or after `WINDOW_S` of rendering."""
+WINDOW_CHARS = 250_000
+WINDOW_S = 0.1
 
 
 @dataclass(slots=True)

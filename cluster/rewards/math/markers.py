@@ -8,11 +8,10 @@ from typing import NamedTuple
 
 from cluster.rewards.math.notation import CJK
 
-MAX_BOX_GAP, MAX_LIST_GAP = 10, 70
-"""Boxes form a list within these distances in characters, as in math-verify.
-
-The second applies if a comma, "and" or "or" separates them.
-"""
+MAX_BOX_GAP = 10
+"""Boxes form a list within this distance in characters, as in math-verify."""
+MAX_LIST_GAP = 70
+"""The same if a comma, "and" or "or" separates them."""
 MAX_LIST_ITEMS = 50
 """More boxes come from a model that repeats itself, so each distinct one is parsed once."""
 

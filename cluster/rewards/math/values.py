@@ -26,11 +26,10 @@ logging.getLogger("math_verify").setLevel(logging.ERROR)
 SMALL_MAGNITUDE = 1e-3
 """Numbers below this magnitude are also compared with a relative tolerance, because math-verify
 rounds to six decimal places, which leaves them too few significant digits."""
-DECIMAL_TOLERANCE, EXACT_TOLERANCE = 1e-3, 1e-25
-"""Relative tolerances for comparing small numbers.
-
-The first applies if either number is a rounded decimal, and the second if both are exact.
-"""
+DECIMAL_TOLERANCE = 1e-3
+"""The relative tolerance for small numbers, if either is a rounded decimal."""
+EXACT_TOLERANCE = 1e-25
+"""The same if both are exact."""
 
 _LATEX = LatexExtractionConfig(boxed_match_priority=-1)
 # math-verify's removal of units also removes variables and second quantities.

@@ -155,7 +155,8 @@ class SharedWorker:
         started = []
         while self._queue and len(self._running) < limit:
             if not (job := self._queue.popleft()).future.cancelled():
-                self._running[i := next(self._ids)] = job
+                i = next(self._ids)
+                self._running[i] = job
                 changes[i] = job.response
                 started.append(job)
         for job in started:

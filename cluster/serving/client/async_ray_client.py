@@ -101,7 +101,8 @@ class AsyncRewardService(AsyncClient):
         actor = self._service.client
         timer = ResponseTimer(self._service._progress, options.deadline)
         try:
-            with cancel_if_interrupted(call := ActorCall(actor, "score", arguments)):
+            call = ActorCall(actor, "score", arguments)
+            with cancel_if_interrupted(call):
                 results: list[ScoreResult] = call.parse(await timer.get_async(actor, call.ref))
         except NoResponse as late:
             return late.list_errors(len(arguments["conversations"]))

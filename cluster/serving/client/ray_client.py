@@ -263,7 +263,8 @@ class RewardService(Client):
 
     def _call(self, method: str, arguments: Mapping[str, Any], deadline: float | None) -> Any:
         if method == "score":
-            with cancel_if_interrupted(call := ActorCall(self.client, method, arguments)):
+            call = ActorCall(self.client, method, arguments)
+            with cancel_if_interrupted(call):
                 return call.parse(
                     ResponseTimer(self._progress, deadline).get(self.client, call.ref)
                 )

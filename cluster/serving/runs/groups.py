@@ -12,8 +12,10 @@ MAX_GROUPS = 2**14
 """The most groups per step. Further ones count only toward the means."""
 MAX_HELD_BYTES = 32 * 2**20
 """The most text that is held per step until it is known which groups are recorded."""
-N_EXTREME, N_RANDOM = 4, 8
-"""The number of best, of worst and of failed groups that are recorded, and of random ones."""
+N_EXTREME = 4
+"""The number of best, of worst and of failed groups that are recorded."""
+N_RANDOM = 8
+"""The number of random groups that are recorded."""
 
 
 @dataclass(slots=True)

@@ -197,7 +197,8 @@ def _measure_step(
             if own is not None and total and isinstance(result, Score):
                 values |= {TRAINER: own, SUM: own + result.reward}
             reading = get_reading(sample, reader)
-            rows.append(row := dict(values) if isinstance(result, Score) else {})
+            row = dict(values) if isinstance(result, Score) else {}
+            rows.append(row)
             if (text := _get_response_text(sample, reading)) is not None:
                 row[LENGTH] = len(text)
                 if isinstance(result, Score):

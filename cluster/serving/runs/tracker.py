@@ -166,7 +166,8 @@ class JobTracker:
         pause_s = report.started_at - launch.ended_at
         is_sibling = step == launch.get_newest(phase) and step >= launch.get_newest("train")
         if goes_back and pause_s >= (QUIET_S if is_sibling else 0.0):
-            job.launches.append(launch := Launch(report.started_at))
+            launch = Launch(report.started_at)
+            job.launches.append(launch)
         launch.attempts = [*launch.attempts, report.attempt][-MAX_ATTEMPTS:]
         return launch
 

@@ -46,7 +46,8 @@ def store_workplace(app: str, folder: str, configured: Collection[str]) -> dict[
         own["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
     early = {name: value for name, value in own.items() if _READ_AT_START.fullmatch(name)}
     record = {"folder": folder, "variables": own, "kept": [*early, *configured]}
-    put_gcs_value(key := f"workplace/{app}", json.dumps(record).encode())
+    key = f"workplace/{app}"
+    put_gcs_value(key, json.dumps(record).encode())
     return early | {RECORD_VARIABLE: key}
 
 

@@ -81,7 +81,8 @@ def hold_record(folder: Path, record: dict[str, Any]) -> Iterator[None]:
         yield
         return
     path = folder / f"{os.getpid()}.json"
-    with (unlisted := path.with_suffix(".new")).open("w") as file:
+    unlisted = path.with_suffix(".new")
+    with unlisted.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         json.dump(record, file)
         file.flush()
