@@ -6,6 +6,7 @@ import logging
 import re
 import shlex
 import sys
+from collections.abc import Iterable
 from functools import cache
 from importlib.metadata import version
 
@@ -93,5 +94,14 @@ def check_protobuf() -> None:
         )
 
 
+def find_oldest(releases: Iterable[str], default: str) -> str:
+    """Return the lowest version by its numbers. As text, 0.10.0 would come before 0.9.0."""
+    return min(releases, key=_parse_numbers, default=default)
+
+
+def _parse_numbers(release: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", release)))
+
+
 def _major_minor(release: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", release)[:2]))
+    return _parse_numbers(release)[:2]

@@ -43,6 +43,7 @@ from cluster.serving.runtime.ray_patches import get_unchecked_handle
 from cluster.serving.runtime.ray_private import get_http_proxy
 from cluster.serving.runtime.ray_session import fetch_serve_status
 from cluster.serving.runtime.scale_to_zero import StandbyRecord, is_on_standby
+from cluster.serving.runtime.versions import find_oldest
 from cluster.serving.status.snapshots import Deployment, ReplicaGpus, from_record
 from cluster.serving.status.snapshots import Snapshot as Snapshot
 from cluster.serving.telemetry.metrics import Shape, Totals, sum_prefix_cache_stats
@@ -175,7 +176,7 @@ async def read_status(
         usage=_describe_usage(names, [usage, *others], plan),
         recording=runs.recording,
         shared_gpus=tuple(sorted(_filter_by_type(ReplicaGpus, gpus), key=lambda at: at.sort_key)),
-        version=min(_filter_by_type(str, versions), default=version),
+        version=find_oldest(_filter_by_type(str, versions), default=version),
         reward_warnings=(*reward_state.describe_outages(), *reward_state.describe_edits()),
         has_samples=_find_waiting_samples(stages),
         faulty_replicas=await asyncio.to_thread(_read_faults, list(names)),
