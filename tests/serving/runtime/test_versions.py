@@ -72,3 +72,8 @@ def test_a_replicas_sync_state_is_pickled_under_the_name_that_earlier_releases_i
     pickled = pickle.dumps(state, protocol=0)
     assert b"cluster.serving.sleeping\nResponse\n" in pickled
     assert pickle.loads(pickled) == state
+
+
+def test_the_oldest_release_in_an_upgrade_is_found_by_its_numbers():
+    assert versions.find_oldest(["0.10.0", "0.9.10", "0.9.2"], default="") == "0.9.2"
+    assert versions.find_oldest([], default="0.10.0") == "0.10.0"
