@@ -77,8 +77,8 @@ def status(
 
     It also finds the jobs of `reward-cluster run`. If there are several, it lists them.
 
-    Exit status with --once: 0 if the application is running and all its components respond; 1 if
-    not; 2 if there is neither a Ray cluster nor a service at the URL.
+    Exit status with --once: 0 if each deployment has a replica that responds or starts on demand;
+    1 if not; 2 if there is neither a Ray cluster nor a service at the URL.
     """
     from cluster.serving.status.snapshots import throughput
 

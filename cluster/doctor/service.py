@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import fields
 from typing import Any
 
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
@@ -14,6 +15,7 @@ from cluster.errors import DeadlineExceeded, IncompleteInput, NotReady, RewardEr
 from cluster.serving.client.http.client import HttpClient, fetch_status
 from cluster.serving.client.identity import JOB_VARIABLE
 from cluster.serving.client.locate import find_service
+from cluster.serving.faulty_replica import FaultyReplica
 from cluster.serving.running_service import open_ray_service
 from cluster.serving.runs.job import DOCTOR_JOB
 from cluster.serving.status.snapshots import Snapshot
@@ -39,19 +41,21 @@ def url_checks(url: str, key: str | None) -> Iterator[Check]:
         yield check
         if check.state != "ok":
             return
-        if standby_apps := _fetch_standby_apps(client):
+        status = _fetch_status_if_any(client)
+        for record in status.get("faulty_replicas", ()):
+            known = {field.name: record[field.name] for field in fields(FaultyReplica)}
+            yield Check("device", "note", FaultyReplica(**known).describe())
+        if standby_apps := status.get("standby_apps"):
             yield _skip_scoring(standby_apps)
         else:
             yield scoring_check(lambda chats: client.score(chats, deadline_s=SCORE_TIMEOUT_S))
 
 
-def _fetch_standby_apps(client: HttpClient) -> Sequence[str]:
-    """Return `Snapshot.standby_apps` of the service, or () if it does not report them."""
+def _fetch_status_if_any(client: HttpClient) -> dict[str, Any]:
     try:
-        apps: Sequence[str] = fetch_status(client).get("standby_apps", ())
+        return fetch_status(client)
     except RewardError:
-        return ()
-    return apps
+        return {}
 
 
 def _skip_scoring(standby_apps: Sequence[str]) -> Check:
