@@ -53,6 +53,7 @@ nav:
       - Files and evaluation: data.md
       - Training: training.md
       - Errors: troubleshooting.md
+      - Glossary: glossary.md
   - Interfaces:
       - Commands: commands.md
       - Settings: settings.md
