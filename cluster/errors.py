@@ -15,7 +15,7 @@
     ├── ScoringFailed         500  a replica, rule, function or judge failed on the item
     ├── EncoderChanged        503  the token ids come from an outdated tokenizer or template
     ├── RevisionChanged       503  the weights changed during the call; retry
-    ├── NotReady              503  no replica is available
+    ├── NotReady              503  the service, a replica or a reward's backend is unavailable
     ├── DeviceLost            503  a tensor-parallel device failed; the model is reloaded
     ├── DeadlineExceeded      504  the item's deadline passed before it was scored
     ├── ModelRefused          500  the checkpoint cannot be scored correctly; raised at load time

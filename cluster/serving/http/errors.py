@@ -39,7 +39,7 @@ STATUS_DESCRIPTIONS = {
     429: "The service is overloaded. Retry after the number of seconds in `Retry-After`.",
     499: "The client cancelled the request.",
     500: "Scoring failed, and a retry will not help. Search the service's log for the request id.",
-    503: "No replica is available, or the model is being replaced.",
+    503: "A replica or a reward's backend is unavailable, or the model is being replaced.",
     504: "The deadline passed before all conversations were scored.",
 }
 """Descriptions of the error statuses, for the OpenAPI document."""

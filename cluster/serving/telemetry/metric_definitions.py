@@ -97,7 +97,8 @@ WEIGHTS_REFUSED = Metric(
 FAULTY_REPLICA = Metric(
     "gauge",
     "reward_faulty_replica",
-    "1 for an hour after a replica has failed the known-answer check.",
+    "1 for an hour after a replica has failed the known-answer check. The series whose labels are "
+    "`none` is always 0.",
     ("faulty_replica", "faulty_node", "faulty_gpu", "last_good_check"),
 )
 REWARD_MEAN = Metric("gauge", "reward_mean", f"Mean of the last {REWARD_WINDOW_SIZE} rewards.")
