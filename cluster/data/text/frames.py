@@ -392,8 +392,8 @@ def find_response_start(text: str, position: int) -> int | None:
     """Return where the assistant's turn starts that follows the user's message at `position`."""
     starts = []
     for name, markup in _MARKUP_BY_TEMPLATE.items():
-        # The rest of gpt-oss's header is part of the response.
         role = ""
+        # The rest of gpt-oss's header is part of the response.
         opening = r"<\|start\|>(assistant|\w+)" if name == "gpt-oss" else markup.turn
         for turn in re.finditer(opening, text) if markup.marks[0] in text else ():
             if turn.end() <= position:

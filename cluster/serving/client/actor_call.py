@@ -123,9 +123,8 @@ def start_control_call(
     """
     timeout_s = cap_wait_s(deadline, 2 * PING_TIMEOUT_S) / 2
     if _is_swamped(actor, timeout_s) and (other := find_service_actor(actor)) is not None:
-        # It needs no tokenizer.
         actor = other
-        method = "model" if method == "ready" else method
+        method = "model" if method == "ready" else method  # `model` needs no tokenizer.
     if deadline is not None:
         arguments = {**arguments, "deadline_s": deadline - time.monotonic()}
     return ActorCall(actor, method, arguments)
