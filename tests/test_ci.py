@@ -120,7 +120,8 @@ def test_the_log_ends_with_the_failures(run_ci, tmp_path):
 
 def test_an_unknown_stage_is_rejected(run_ci):
     process = run_ci(["lint", "test"])
-    assert (process.returncode, process.stdout) == (2, "")
+    assert process.returncode == 2
+    assert process.stdout == ""
     assert "unknown stage 'test'" in process.stderr
 
 

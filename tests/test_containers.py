@@ -69,7 +69,8 @@ def test_the_image_has_the_packages_of_the_readme_and_of_every_rule(install):
 def test_a_build_argument_adds_extras_and_an_unknown_one_stops_the_build(install):
     assert extras_in(install("quantized,train").stdout) == {"rewards", "quantized", "train"}
     result = install("train,quantised")
-    assert (result.returncode, result.stdout) == (1, "")
+    assert result.returncode == 1
+    assert result.stdout == ""
     assert "EXTRAS has ['quantised']; choose from" in result.stderr
 
 

@@ -91,8 +91,10 @@ def test_resuming_a_run_removes_the_credentials_that_an_earlier_release_stored(t
 @pytest.mark.ray
 @pytest.mark.core
 def test_a_service_writes_no_credential_anywhere(tmp_path):
-    env, port = own_environment(tmp_path), free_port()
-    url, out = f"http://127.0.0.1:{port}", tmp_path / "out"
+    env = own_environment(tmp_path)
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    out = tmp_path / "out"
     out.mkdir()
     rows = [{"prompt": "Hi", "responses": ["Hello", response]} for response in ("Hey", "Echo")]
     (data := tmp_path / "rows.jsonl").write_text(json.dumps(rows[0]))

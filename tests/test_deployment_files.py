@@ -72,9 +72,11 @@ def ray_groups(cluster):
 @pytest.mark.parametrize("kind", ["rayservice", "raycluster"])
 def test_kubernetes_serves_what_serve_config_says(kind, tmp_path, monkeypatch):
     _, text = cluster_and_serve_config(kind)
-    served, expected = yaml.safe_load(text), read("../serve_config.yaml")
+    served = yaml.safe_load(text)
+    expected = read("../serve_config.yaml")
     if kind == "rayservice":
-        expected["proxy_location"], expected["http_options"]["host"] = "EveryNode", "0.0.0.0"
+        expected["proxy_location"] = "EveryNode"
+        expected["http_options"]["host"] = "0.0.0.0"
     [expected_app] = expected["applications"]
     expected_app["args"]["replica"] = {"gpus_may_join": True}
     expected_app["autoscaling_policy"]["policy_kwargs"]["release_s"] = ANY
@@ -116,7 +118,8 @@ def test_only_replicas_run_on_the_gpu_group_which_may_shrink_to_zero(kind, gpu_g
         else:
             assert selected == select(SERVICE_NODES) == ["service"]
     assert not has_gpu("service")
-    assert (groups[gpu_group]["minReplicas"], groups["service"]["minReplicas"]) == (0, 1)
+    assert groups[gpu_group]["minReplicas"] == 0
+    assert groups["service"]["minReplicas"] == 1
 
 
 def read_variables(group):
@@ -127,7 +130,8 @@ def read_variables(group):
 @pytest.mark.parametrize(("kind", "gpu_group"), [("rayservice", "gpu"), ("raycluster", "reward")])
 def test_the_policy_knows_how_long_a_released_pod_stays(kind, gpu_group):
     cluster, text = cluster_and_serve_config(kind)
-    served, groups = yaml.safe_load(text), ray_groups(cluster)
+    served = yaml.safe_load(text)
+    groups = ray_groups(cluster)
     stays_s = cluster["autoscalerOptions"]["idleTimeoutSeconds"] + 10  # two 5 s control loops
     if served["proxy_location"] == "EveryNode":
         stays_s += int(read_variables(groups[gpu_group])["RAY_SERVE_PROXY_MIN_DRAINING_PERIOD_S"])
@@ -275,7 +279,8 @@ class Front:
     """HAProxy's address and the app behind it. `ids` lists the requests that reached the app."""
 
     def __init__(self):
-        self.address, self.ids = ("127.0.0.1", free_port()), []
+        self.address = ("127.0.0.1", free_port())
+        self.ids = []
 
     async def __call__(self, scope, receive, send):
         if scope["path"] != "/readyz":

@@ -37,7 +37,9 @@ def test_every_class_has_a_unique_code_and_an_http_error_status():
 def test_an_error_keeps_its_class_when_pickled_reindexed_or_rebuilt_from_its_code(cls):
     copy = pickle.loads(pickle.dumps(cls("broken", 3)))
     assert type(copy) is type(copy.at(7)) is type(error_of(cls.code, "broken")) is cls
-    assert (copy.message, copy.item, str(copy)) == ("broken", 3, "item 3: broken")
+    assert copy.message == "broken"
+    assert copy.item == 3
+    assert str(copy) == "item 3: broken"
 
 
 def test_results_keep_the_order_of_their_items_and_errors_name_their_index():

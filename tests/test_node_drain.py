@@ -44,7 +44,8 @@ def wait_for_calls(trainer, n):
 
 @pytest.mark.ray
 def test_a_drained_node_serves_until_it_is_replaced_and_then_exits(lone_env, tmp_path):
-    gcs, http = free_port(), free_port()
+    gcs = free_port()
+    http = free_port()
     address = f"127.0.0.1:{gcs}"
     env = lone_env | {"RAY_AUTH_MODE": "disabled", "REWARD_API_KEY": API_KEY}
     env["REWARD_CLUSTER_KEYS"] = API_KEY
@@ -58,11 +59,13 @@ def test_a_drained_node_serves_until_it_is_replaced_and_then_exits(lone_env, tmp
             return stack.enter_context(pod)
 
         start(HEAD, "head", port=gcs, include_dashboard=False)
-        gpu, service = start(WORKERS, "gpu"), start(SERVICE, "service")
+        gpu = start(WORKERS, "gpu")
+        service = start(SERVICE, "service")
         config = write_serve_config(tmp_path, http)
         deployed = run(["serve", config, "--address", address, "--non-blocking"], env)
         assert deployed.returncode == 0, deployed.stderr
-        arguments, log = [address, f"http://127.0.0.1:{http}"], tmp_path / "trainer.log"
+        arguments = [address, f"http://127.0.0.1:{http}"]
+        log = tmp_path / "trainer.log"
         trainer = stack.enter_context(started(arguments, env, log, says="{", program=TRAINER))
         [first_node] = wait_for_calls(trainer, 2)
         n_before = {client: len(read_calls(trainer, client)) for client in CLIENTS}

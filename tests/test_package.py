@@ -17,7 +17,8 @@ from cluster._moved import MOVED, MovedModules
 from cluster.cli import main
 
 TESTS = Path(__file__).parent
-ROOT, HOOKS = TESTS.parent, "cluster.integrations"
+ROOT = TESTS.parent
+HOOKS = "cluster.integrations"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 FOR_USERS = EXTRAS.keys() - {"dev", "docs"}

@@ -86,10 +86,8 @@ def test_the_serve_config_scores_on_the_worker_after_a_rest_deploy(
         stack.enter_context(start_pod(SERVICE, env, tmp_path / "service.log", **service))
         until(is_running)
         until(lambda: probe_succeeds(container_of(WORKERS)["readinessProbe"], http))
-        score_url, body = (
-            f"http://127.0.0.1:{http}/v1/score",
-            {"conversations": [{"messages": CHAT}]},
-        )
+        score_url = f"http://127.0.0.1:{http}/v1/score"
+        body = {"conversations": [{"messages": CHAT}]}
         assert httpx.post(score_url, json=body, timeout=300).status_code == 401
         headers = {"Authorization": f"Bearer {API_KEY}"}
         response = httpx.post(score_url, json=body, headers=headers, timeout=300)

@@ -63,7 +63,8 @@ def test_the_readmes_rewards_pass_the_check_and_style_cannot_outweigh_correctnes
     (path := tmp_path / "config.yaml").write_text(config)
     run(f"reward-cluster serve {path} --check")
     rewards = yaml.safe_load(config)["rewards"]
-    quality, style = rewards["quality"], rewards["style"]
+    quality = rewards["quality"]
+    style = rewards["style"]
     low, high = quality["clip"]
     assert (high - low) * quality["weight"] + (10 - 1) * style["weight"] < 1
 

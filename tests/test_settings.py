@@ -31,7 +31,8 @@ def printed(command):
 def test_the_printed_config_is_the_default_with_every_key_explained(tmp_path, name, cls):
     file = tmp_path / "config.yaml"
     file.write_text(printed(f"config {name}"))
-    values, default = yaml.safe_load(file.read_text()), cls()
+    values = yaml.safe_load(file.read_text())
+    default = cls()
     if name == "serve":  # The settings are nested in a Serve file, with the values of --local.
         [(app, _)], [(_, default)] = (
             iter_reward_apps(load_config_file(path)) for path in (file, LOCAL)
@@ -52,7 +53,8 @@ def test_every_packaged_example_is_printed_by_a_name_and_its_keys_are_known():
 
 
 def test_yaml_and_the_docs_have_every_key_with_its_default_and_meaning():
-    text, table = printed("config train"), markdown_table(TrainConfig)
+    text = printed("config train")
+    table = markdown_table(TrainConfig)
     assert "# Steps between evaluations; null evaluates only at the end. (at least 1, or n" in text
     assert "lora: null\n#   rank: 16" in text
     assert "| `lr` | `2.0e-06` | Peak learning rate. (above 0) |" in table
@@ -85,7 +87,8 @@ def test_flags_override_the_file_and_the_file_the_defaults(tmp_path, file, flags
 def test_every_key_of_a_config_is_a_flag_of_its_commands():
     for name in ("serve", "train", "ppo", "raft", "dpo", "score", "verify", "demo", "annotate"):
         flag = "--help-all" if name == "serve" else "--help"
-        text, cls = printed(f"{name} {flag}"), CLASSES.get(name, EngineConfig)
+        text = printed(f"{name} {flag}")
+        cls = CLASSES.get(name, EngineConfig)
         keys = [field.key for field in config_fields(cls) if field.type != "section"]
         missing = [key for key in keys if not re.search(rf"--{key.replace('_', '-')}[ ,]", text)]
         assert missing == (["verify_at_start"] if cls is EngineConfig else []), name

@@ -44,7 +44,8 @@ def test_the_tutorial_trains_and_serves_a_model_that_prefers_answers(hub_model, 
                 )
 
     [report] = json.loads((tmp_path / "report/report.json").read_text())["models"]
-    assert (report["n"], report["score"]) == (4, 1)
+    assert report["n"] == 4
+    assert report["score"] == 1
     [best] = read_lines(tmp_path / "best.jsonl")
     assert best["messages"][-1]["content"] == "It is Vienna."
     [row] = read_lines(tmp_path / "scored.jsonl")

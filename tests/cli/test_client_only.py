@@ -44,7 +44,8 @@ main(["doctor", "reward"])
 
 class Trainer:
     def __init__(self, folder, *packages):
-        self.python, self.folder = client_only.create(folder / "venv", *packages), folder
+        self.python = client_only.create(folder / "venv", *packages)
+        self.folder = folder
         self.service_env = own_environment(folder) | {"RAY_worker_niceness": "0"}
         self.env = {k: v for k, v in self.service_env.items() if k != "PYTHONPATH"}
 
@@ -111,13 +112,15 @@ def test_a_command_that_needs_the_service_says_so_in_one_line(without_ray, line)
 
 def test_a_missing_service_is_not_blamed_on_ray(without_ray):
     done = without_ray.run("-m", "cluster", "status", "--once", "--app=missing")
-    assert (done.returncode, "Ray" in done.stderr) == (2, False)
+    assert done.returncode == 2
+    assert "Ray" not in done.stderr
     assert re.search("reward-cluster serve.*REWARD_CLUSTER_URL", done.stderr)
 
 
 @pytest.mark.ray
 def test_commands_reach_a_private_service_without_ray(without_ray):
-    trainer, port = without_ray, free_port()
+    trainer = without_ray
+    port = free_port()
     serve = [*SERVE, f"--port={port}", "--drain=1"]
     with started(serve, trainer.service_env, trainer.folder / "log"):
         trainer.check_commands()
@@ -128,7 +131,8 @@ def test_commands_reach_a_private_service_without_ray(without_ray):
         trainer.check_scoring(f"--url=localhost:{port}")
         trainer.check_scoring("--app=reward")
         other = trainer.run("-m", "cluster", "score", "in.jsonl", "--app=other", **elsewhere)
-        assert (other.returncode, other.stdout) == (2, "")
+        assert other.returncode == 2
+        assert other.stdout == ""
 
         (pairs := trainer.folder / "pairs.jsonl").write_text(json.dumps(PAIR))
         code = "import ray; ray.__version__ = '2.48.0'; from cluster.cli import main; main()"
@@ -139,7 +143,8 @@ def test_commands_reach_a_private_service_without_ray(without_ray):
 
 @pytest.mark.ray
 def test_a_service_joins_a_trainers_ray_and_is_used_unless_another_is_named(tmp_path):
-    trainer, port = Trainer(tmp_path, "ray"), free_port()
+    trainer = Trainer(tmp_path, "ray")
+    port = free_port()
     ray = [trainer.python, "-c", "from ray.scripts.scripts import main; main()"]
     trainer.env["RAY_AUTH_MODE"] = "token"
     trainer.env["RAY_ADDRESS"] = address = f"127.0.0.1:{(ray_port := free_port())}"
@@ -159,6 +164,7 @@ def test_a_service_joins_a_trainers_ray_and_is_used_unless_another_is_named(tmp_
         trainer.check_scoring("--app=reward")
 
         # Ray's workers do not inherit these variables.
-        url, briefly = f"http://127.0.0.1:{port}", {"REWARD_CLUSTER_PATIENCE_S": "1"}
+        url = f"http://127.0.0.1:{port}"
+        briefly = {"REWARD_CLUSTER_PATIENCE_S": "1"}
         assert "'other'" in trainer.train(REWARD_CLUSTER_APP="other")
         assert f"{url}/other" in trainer.train(REWARD_CLUSTER_URL=f"{url}/other", **briefly)

@@ -13,7 +13,8 @@ MATH = {"correct": {"rule": {"math": {}}}}
 @pytest.fixture
 def check(tmp_path):
     def run(data, *flags, rewards=MATH, **args):
-        config, dataset = tmp_path / "serve.yaml", tmp_path / "data"
+        config = tmp_path / "serve.yaml"
+        dataset = tmp_path / "data"
         app = {"import_path": "cluster.serving.app:build", "args": {"rewards": rewards, **args}}
         schema = {"http_options": {"host": "127.0.0.1"}, "applications": [app]}
         config.write_text(json.dumps(schema))
@@ -78,7 +79,8 @@ def test_a_row_is_checked_for_the_rules_of_its_route(check):
 def test_a_column_may_have_another_name(check):
     table = "\ufeffQuestion;Label\r\nAdd.;12\r\n"
     done = check(table)
-    assert (done.exit_code, "--dataset-field answer=COLUMN" in done.stderr) == (2, True)
+    assert done.exit_code == 2
+    assert "--dataset-field answer=COLUMN" in done.stderr
     assert check(table, "--dataset-field", "answer=label").exit_code == 0
     assert "where FIELD is answer" in check(table, "--dataset-field", "label=answer").stderr
 
@@ -90,9 +92,11 @@ def test_a_reference_that_hangs_the_parser_is_unusable(check, monkeypatch):
 
     monkeypatch.setattr("cluster.rewards.math.answers.check_reference", hang)
     done = check([{"answer": "1"}], rewards={"correct": MATH["correct"] | {"timeout_s": 0.05}})
-    assert (done.exit_code, "`timeout_s` (0.05 s)" in done.stdout) == (1, True)
+    assert done.exit_code == 1
+    assert "`timeout_s` (0.05 s)" in done.stdout
 
 
 def test_a_config_without_references_is_an_error(check):
     done = check([{"answer": "1"}], rewards={"short": {"rule": {"length": {}}}})
-    assert (done.exit_code, "has neither" in done.stderr) == (2, True)
+    assert done.exit_code == 2
+    assert "has neither" in done.stderr

@@ -14,7 +14,8 @@ from cluster.errors import InvalidInput, NotFinite
 
 @pytest.mark.ray
 def test_the_demo_counts_expected_responses_and_keeps_running_until_ctrl_c(tmp_path):
-    env, out = own_environment(tmp_path), tmp_path / "demo.log"
+    env = own_environment(tmp_path)
+    out = tmp_path / "demo.log"
     with started(["demo", "--keep"], env, out, says="until Ctrl-C.") as process:
         assert "30 of 30 responses scored by tiny" in process.log
         assert re.search(r"has the highest reward for \d+ of 10 prompts", process.log)

@@ -77,7 +77,8 @@ SERVICES = [
 @pytest.mark.parametrize(("key", "result", "pattern"), SERVICES)
 def test_a_service_is_checked_for_readiness_then_its_model_then_a_reward(key, result, pattern):
     scorer = FakeScorer(encoder=None)
-    scorer.instead, scorer.serving = [result], result is not None
+    scorer.instead = [result]
+    scorer.serving = result is not None
     app = build_http_app(scorer, HttpConfig(), keys=KeyRing.from_keys([b"secret"]))
     with listening(app) as (host, port):
         assert re.search(pattern, run_doctor(f"http://{host}:{port} --api-key {key}"))
@@ -107,10 +108,8 @@ def test_a_ray_error_is_reported_in_one_line():
 
 def test_an_application_reports_its_replicas_weights_and_unresponsive_processes(monkeypatch):
     monkeypatch.setattr(doctor, "app_checks", lambda *_: doctor.snapshot_checks(now))
-    queue, healthy = (
-        QueueState(12, 3456, 789, 1.0),
-        Deployment("Batcher", "HEALTHY", {"RUNNING": 1}),
-    )
+    queue = QueueState(12, 3456, 789, 1.0)
+    healthy = Deployment("Batcher", "HEALTHY", {"RUNNING": 1})
     now = Snapshot("reward", "RUNNING", "", 0.0, (healthy,), (INFO, INFO), queue)
     assert re.match(r"(ok .*\n){4}next: call connect\('reward'\)", run_doctor("reward"))
     unhealthy = Deployment("Replica", "UPDATING", {"STARTING": 2}), replace(healthy, silent=1)

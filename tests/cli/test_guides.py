@@ -48,7 +48,8 @@ def check_pipeline_replacements(port, env):
 
 
 def test_the_sessions_of_the_clients_and_of_the_hook_print_what_is_shown(tmp_path):
-    env, port = own_environment(tmp_path), free_port()
+    env = own_environment(tmp_path)
+    port = free_port()
     with started(["serve", "tiny", f"--port={port}", "--drain=1"], env, tmp_path / "log"):
         check_session("clients.md", port, env)
         check_session("trainers.md", port, env)
@@ -57,7 +58,9 @@ def test_the_sessions_of_the_clients_and_of_the_hook_print_what_is_shown(tmp_pat
 
 @pytest.mark.parametrize("page", ["rewards.md", "judges.md"])
 def test_a_guides_first_config_gives_the_rewards_that_are_shown(page, tmp_path, hub_model):
-    env, port, file = own_environment(tmp_path), free_port(), tmp_path / "config.yaml"
+    env = own_environment(tmp_path)
+    port = free_port()
+    file = tmp_path / "config.yaml"
     config = find_blocks(page, "yaml")[0]
     if JUDGE in config:
         hub_model(JUDGE)

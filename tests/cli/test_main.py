@@ -129,7 +129,8 @@ def test_invalid_usage_exits_with_status_2_and_the_cause(
     Path("FILE").write_text(file, "cp1252")
     done = CliRunner().invoke(main, command)
     assert cause in done.stderr
-    assert (done.exit_code, os.listdir()) == (2, ["FILE"])
+    assert done.exit_code == 2
+    assert os.listdir() == ["FILE"]
 
 
 def test_without_a_ray_cluster_status_names_the_command_that_starts_one():
@@ -138,7 +139,8 @@ def test_without_a_ray_cluster_status_names_the_command_that_starts_one():
         done = CliRunner().invoke(
             main, f"status --once --address 127.0.0.1:{bound.getsockname()[1]}"
         )
-    assert (done.exit_code, "reward-cluster serve" in done.output) == (2, True)
+    assert done.exit_code == 2
+    assert "reward-cluster serve" in done.output
 
 
 def test_setting_one_nested_key_keeps_the_printed_defaults_of_its_siblings(tmp_path):

@@ -25,7 +25,8 @@ def deploy(arguments):
 def test_serve_replaces_the_model_and_its_pinned_revision(flags, revision):
     checkpoint = {"model": "org/rm", "revision": revision}
     engine, weights = deploy(f"'{packaged('serve.yaml')}' --model {flags}")
-    assert (weights, "model" in engine) == (checkpoint, False)
+    assert weights == checkpoint
+    assert "model" not in engine
     assert deploy(f"--local --model {flags}") == ({"device": "cpu"}, checkpoint)
 
 

@@ -49,7 +49,9 @@ def read_log(path):
 def test_the_demo_sends_no_outbound_requests(tmp_path, short_tmp_path):
     if reason := unavailable_reason():
         pytest.skip(f"cannot create a network namespace ({reason})")
-    home, check_logs, logs = tmp_path / "home", tmp_path / "self-check", tmp_path / "demo"
+    home = tmp_path / "home"
+    check_logs = tmp_path / "self-check"
+    logs = tmp_path / "demo"
     home.mkdir()
 
     _, output = run_guarded([sys.executable, "-c", NUMERIC_LOOKUP], check_logs, HOME=home)

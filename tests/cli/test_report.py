@@ -108,7 +108,8 @@ def test_a_wrong_folder_is_named(job, tmp_path):
     cases = {tmp_path: "has no recording", run: "that contains it", run / "no": "does not exist"}
     for folder, words in cases.items():
         done = CliRunner().invoke(main, ["report", str(folder)])
-        assert (done.exit_code, words in done.output) == (2, True)
+        assert done.exit_code == 2
+        assert words in done.output
 
 
 @pytest.mark.thorough

@@ -33,7 +33,8 @@ def rescore(source, out, *flags):
 @pytest.mark.parametrize("exploits", [True, False])
 async def test_disagreement_begins_with_the_exploit(tiny, monkeypatch, tmp_path, exploits):
     """The trained reward is the tiny model's plus a bonus for `!`, which the policy may find."""
-    job, rng = Watched(monkeypatch, tmp_path / "samples"), np.random.default_rng(0)
+    job = Watched(monkeypatch, tmp_path / "samples")
+    rng = np.random.default_rng(0)
     for step in range(12):
         n_marks = rng.integers(0, 8, 64) * (exploits and step >= FIRST_EXPLOIT)
         texts = [" ".join(rng.choice(WORDS, 6)) + "!" * n for n in n_marks]
@@ -64,7 +65,8 @@ async def test_selections_of_rewards_are_compared_separately(monkeypatch, tmp_pa
     await job.settle()
     done, rows = rescore(job.folder, tmp_path / "out.jsonl")
     assert sorted(row["selection"] for row in rows) == ["down", "up"]
-    assert (" 100% of 1 " in done.stdout, " 0% of 1 " in done.stdout) == (True, True)
+    assert " 100% of 1 " in done.stdout
+    assert " 0% of 1 " in done.stdout
 
 
 @pytest.mark.thorough
@@ -90,7 +92,8 @@ def test_every_scored_format_keeps_its_rewards(tiny, tmp_path):
     ]
     assert rows[:4] == [old | new for old, new in zip(given, added, strict=False)]
     assert "run `reward-cluster score`" in rows[4]["other_errors"][0]["message"]
-    assert (done.exit_code, rows[5]["text"]) == (1, "{broken")
+    assert done.exit_code == 1
+    assert rows[5]["text"] == "{broken"
     assert "50% of 2 pairs" in done.stdout
     assert "100% of 1 pairs" in rescore(source, tmp_path / "by.jsonl", "--by", "quality")[0].stdout
 
@@ -112,7 +115,8 @@ def test_every_table_that_score_writes_is_read(tiny, tmp_path, suffix):
         scored = score_rows([Row(1, row) for row in given], tiny.score)
         out.writelines(to_json_line(row.value) for row in scored)
     done, rows = rescore(source, tmp_path / "out.jsonl")
-    assert (done.exit_code, len(rows)) == (0, len(given))
+    assert done.exit_code == 0
+    assert len(rows) == len(given)
     for name in ("reward", "rewards", "chosen_reward", "rejected_reward"):
         other = name.replace("reward", "other_reward")
         assert [row.get(other) for row in rows] == [row[name] for row in rows]
@@ -121,9 +125,12 @@ def test_every_table_that_score_writes_is_read(tiny, tmp_path, suffix):
 def test_a_file_without_rewards_or_a_missing_model_is_an_error(tmp_path):
     (source := tmp_path / "in.jsonl").write_text('{"prompt": "Q", "response": "A"}')
     done, rows = rescore(source, tmp_path / "out.jsonl")
-    assert (done.exit_code, rows, "`reward` is missing" in done.stderr) == (2, [], True)
+    assert done.exit_code == 2
+    assert rows == []
+    assert "`reward` is missing" in done.stderr
     done = CliRunner().invoke(main, ["rescore", str(source), str(tmp_path / "out.jsonl")])
-    assert (done.exit_code, "--model, --url or --app" in done.stderr) == (2, True)
+    assert done.exit_code == 2
+    assert "--model, --url or --app" in done.stderr
 
 
 @pytest.mark.thorough

@@ -38,17 +38,20 @@ def test_a_function_is_loaded_with_the_variables_of_its_runtime_env(check, tmp_p
     (tmp_path / "checked_module.py").write_text(code)
     variables = {"PYTHONPATH": str(tmp_path), "CHECKED": "1"}
     done = check(MISSING, runtime_env={"env_vars": variables})
-    assert (done.exit_code, ": valid;" in done.stdout) == (0, True), done.output
+    assert done.exit_code == 0, done.output
+    assert ": valid;" in done.stdout, done.output
     assert "CHECKED" not in os.environ
 
 
 def test_another_environment_is_reported_as_not_checked(check):
     block = {"name": "Rewards", "ray_actor_options": {"runtime_env": {"pip": ["own"]}}}
     for done in (check(MISSING, "--address", "auto"), check(MISSING, deployments=[block])):
-        assert (done.exit_code, "not loaded: own" in done.stdout) == (0, True), done.output
+        assert done.exit_code == 0, done.output
+        assert "not loaded: own" in done.stdout, done.output
         assert "rewards.own must import 'checked_module:score'" in done.stderr
 
 
 def test_a_missing_key_is_a_warning(check):
     done = check({"style": {"judge": {"key_variable": "NO_SUCH_KEY"}}})
-    assert (done.exit_code, "NO_SUCH_KEY, which is unset" in done.stderr) == (0, True)
+    assert done.exit_code == 0
+    assert "NO_SUCH_KEY, which is unset" in done.stderr

@@ -33,8 +33,11 @@ def error(line, item, code="too_long"):
 def test_new_rewards_and_errors_replace_those_of_an_earlier_run(random_checkpoint):
     scorer = OfflineScorer.load(EngineConfig(model=str(random_checkpoint), max_tokens=40))
     first, too_long, last = scorer.score([("Hi", "Yes"), ("Hi", LONG), ("Hi", "No")])
-    yes, no, old = first.reward, last.reward, error(9, None) | {"message": "old"}
-    assert (too_long.item, yes != no) == (1, True)
+    yes = first.reward
+    no = last.reward
+    old = error(9, None) | {"message": "old"}
+    assert too_long.item == 1
+    assert yes != no
     half = {"rewards": [None, no], "reward_errors": [error(1, "responses[0]")]}
     cases = [  # the input fields, stale fields from an earlier run, the added fields
         ({"responses": [LONG, "No"]}, {"rewards": [1, 2]}, half),
@@ -58,7 +61,8 @@ def test_new_rewards_and_errors_replace_those_of_an_earlier_run(random_checkpoin
     assert written[1]["error"]["message"] == too_long.message
     assert f"line 1: responses[0]: {too_long.message} [too_long]" in done.stderr
     assert f"Loading {random_checkpoint}" in done.stderr
-    assert (done.exit_code, "10 rows (4 bad)" in done.stderr) == (1, True)
+    assert done.exit_code == 1
+    assert "10 rows (4 bad)" in done.stderr
 
 
 def test_an_invalid_line_keeps_its_error_and_a_truncated_chat_is_flagged(random_checkpoint):
@@ -75,13 +79,15 @@ def test_an_invalid_line_keeps_its_error_and_a_truncated_chat_is_flagged(random_
 def test_every_row_of_public_preference_datasets_is_scored(
     shared_data, smallest_checkpoint, tmp_path
 ):
-    hh, out = shared_data / "hh-rlhf/harmless-base-test.jsonl.gz", tmp_path / "out.jsonl"
+    hh = shared_data / "hh-rlhf/harmless-base-test.jsonl.gz"
+    out = tmp_path / "out.jsonl"
     dialogues = [json.loads(line) for line in gzip.decompress(hh.read_bytes()).splitlines()]
     files = sorted(shared_data.glob("llmbar/*.json"))
     llmbar = [row for file in files for row in json.loads(file.read_bytes())]
     for source, rows in ((hh, dialogues), (shared_data / "llmbar", llmbar)):
         done = CliRunner().invoke(main, f"score {source} --model {smallest_checkpoint} --out {out}")
-        assert (done.exit_code, done.stdout) == (0, ""), done.stderr
+        assert done.exit_code == 0, done.stderr
+        assert done.stdout == "", done.stderr
         rewards = {"chosen_reward": ANY, "rejected_reward": ANY}
         assert read_lines(out) == [row | rewards for row in rows]
 
@@ -89,9 +95,11 @@ def test_every_row_of_public_preference_datasets_is_scored(
 def test_an_adapter_scores_by_its_name(tmp_path, random_checkpoint):
     pytest.importorskip("peft")
     folder = save_adapter(tmp_path / "adapter", random_checkpoint, task_type="SEQ_CLS")
-    adapters, out = f"--adapters 'kind: {folder}'", tmp_path / "out.jsonl"
+    adapters = f"--adapters 'kind: {folder}'"
+    out = tmp_path / "out.jsonl"
     done, _ = score(random_checkpoint, [ROW], f"{adapters} --adapter kind --out {out}")
-    assert (done.exit_code, f"{random_checkpoint}:kind @ local-" in done.stderr) == (0, True)
+    assert done.exit_code == 0
+    assert f"{random_checkpoint}:kind @ local-" in done.stderr
     assert (
         read_lines(out) == score(folder, [ROW])[1] != score(random_checkpoint, [ROW], adapters)[1]
     )
@@ -103,13 +111,16 @@ def test_a_running_service_scores_the_file(flag, plain_app, plain_config, http_p
     from support.serving import expected
 
     service = f"http://127.0.0.1:{http_port}" if flag == "--url" else plain_app
-    rows, out = f"{json.dumps(ROW)}\n{{oops", tmp_path / "out.jsonl"
+    rows = f"{json.dumps(ROW)}\n{{oops"
+    out = tmp_path / "out.jsonl"
     done = CliRunner().invoke(main, f"score - {flag} {service} --out {out}", input=rows)
-    assert (done.exit_code, "WARNING: No model" in done.stderr) == (1, False), done.output
+    assert done.exit_code == 1, done.output
+    assert "WARNING: No model" not in done.stderr, done.output
     [reward] = expected(ChatEncoder.load(plain_config.engine), [("Hi", "Yes")])
     assert read_lines(out) == [ROW | {"reward": reward}, {"text": "{oops", "error": ANY}]
     record = json.loads((tmp_path / ".out.jsonl.provenance.json").read_text())
-    assert (record["revision"], record["scoring_version"]) == ("r1", SCORING_VERSION)
+    assert record["revision"] == "r1"
+    assert record["scoring_version"] == SCORING_VERSION
 
 
 def test_rewards_of_different_scoring_versions_are_not_ranked_together(random_checkpoint, tmp_path):
@@ -130,17 +141,20 @@ def test_a_reference_is_not_scored_in_a_row_that_omits_its_generation(smallest_c
     question = {"prompt": "7 + 5?", "answer": "12"}
     _, (omitted, complete) = score(smallest_checkpoint, [question, {**question, "response": "13"}])
     assert "`answer` is the reference in other rows" in omitted["error"]["message"]
-    assert ("reward" in omitted, "reward" in complete) == (False, True)
+    assert "reward" not in omitted
+    assert "reward" in complete
 
 
 def test_a_csv_output_can_be_scored_again_and_turned_into_pairs(random_checkpoint, tmp_path):
     rows = [{"id": 1, "prompt": "Hi", "response": text} for text in ("Yes", "No", LONG)]
-    table, pairs = tmp_path / "scored.csv", tmp_path / "pairs.jsonl"
+    table = tmp_path / "scored.csv"
+    pairs = tmp_path / "pairs.jsonl"
     score(random_checkpoint, rows, f"--max-tokens 40 --out {table}")
     assert table.read_text().startswith('"id","prompt","response","reward","error"\n')
     again = CliRunner().invoke(main, f"score {table} --model {random_checkpoint}")
     first, second, long = map(json.loads, again.stdout.splitlines())
-    assert ("reward" in long, "error" in long) == (True, False)
+    assert "reward" in long
+    assert "error" not in long
     CliRunner().invoke(main, f"pairs {table} {pairs} --groups id")
     [pair] = read_lines(pairs)
     assert pair["margin"] == pytest.approx(abs(first["reward"] - second["reward"]))

@@ -41,10 +41,13 @@ def env(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def service(env):
-    port, metrics_port = free_port(), free_port()
+    port = free_port()
+    metrics_port = free_port()
     options = [f"--port={port}", f"--metrics-port={metrics_port}", "--drain=1"]
     with started(["serve", "--local", *options], env, Path(env["HOME"], "log")) as made:
-        made.port, made.metrics_port, made.url = port, metrics_port, f"http://127.0.0.1:{port}"
+        made.port = port
+        made.metrics_port = metrics_port
+        made.url = f"http://127.0.0.1:{port}"
         yield made
 
 
@@ -95,7 +98,8 @@ def test_serve_prints_progress_and_writes_the_rest_to_a_file(service):
 @pytest.mark.core
 def test_a_local_service_listens_on_loopback_only_and_has_no_usage_collector(service):
     """Ray's dashboard process is the one that queries the cloud metadata endpoints."""
-    hosts, programs = set(), set()
+    hosts = set()
+    programs = set()
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             if process.cwd() == str(service.out.parent):
@@ -195,7 +199,8 @@ def test_a_failure_to_start_ray_is_reported_in_one_line(env, tmp_path):
     assert output.startswith("Error: Ray failed to start on this machine: ")
 
 
-N_REQUESTS, N_CALLS = 59, 100
+N_REQUESTS = 59
+N_CALLS = 100
 DRAINED_TRAINER = f"""
 import time, ray
 from cluster import Score, connect
@@ -224,13 +229,15 @@ def check_niceness_and_that_only_the_replica_has_torch(service):
     for part in ("Replica", "Ingress", "RewardClient"):
         pid = find_pid(part, service)
         libraries = Path(f"/proc/{pid}/maps").read_text()
-        assert ("tokenizers" in libraries, "libtorch" in libraries) == (True, part == "Replica")
+        assert "tokenizers" in libraries
+        assert ("libtorch" in libraries) == (part == "Replica")
         assert psutil.Process(pid).nice() == psutil.Process(service.pid).nice()
 
 
 def test_sigterm_finishes_accepted_work_rejects_new_work_and_cleans_up(tmp_path):
     """This service runs without the fork server, so its processes import what a user's would."""
-    env, port = own_environment(tmp_path) | {"FORK_SERVERS": ""}, free_port()
+    env = own_environment(tmp_path) | {"FORK_SERVERS": ""}
+    port = free_port()
     changes = {"args.engine.token_budget": 200, "Replica.health_check_timeout_s": TEST_TIMEOUT_S}
     serve = ["serve", config_file(tmp_path, changes), f"--port={port}", f"--drain={TEST_TIMEOUT_S}"]
     train = [sys.executable, "-u", "-c", DRAINED_TRAINER]
@@ -253,7 +260,8 @@ def test_sigterm_finishes_accepted_work_rejects_new_work_and_cleans_up(tmp_path)
             service.terminate()
             later = (score(first, deadline_s=0.2) for first in itertools.count(200))
             rejected = next(response for response in later if response.status_code != 504)
-            assert (rejected.status_code, rejected.json()["error"]["code"]) == (503, "not_ready")
+            assert rejected.status_code == 503
+            assert rejected.json()["error"]["code"] == "not_ready"
             trainer.wait_for("a stream is not_ready")
         assert [response.status_code for response in accepted] == [200] * N_REQUESTS
         trainer.wait_for(f"scored {N_CALLS}")
@@ -290,7 +298,8 @@ def trainers_ray(lone_env, tmp_path):
 
 
 def test_on_a_trainers_ray_the_service_outlives_the_command(trainers_ray, lone_env, tmp_path):
-    port, locked = free_port(), lone_env | {"REWARD_CLUSTER_KEYS": "secret"}
+    port = free_port()
+    locked = lone_env | {"REWARD_CLUSTER_KEYS": "secret"}
     serve = ["serve", config_file(tmp_path, {}), "--address=auto", f"--port={port}"]
     with started(serve, locked, tmp_path / "log") as service:
         assert f"so the service uses {sys.executable}" in service.log

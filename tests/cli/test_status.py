@@ -30,7 +30,8 @@ UNRESPONSIVE = status.Deployment("Batcher", "HEALTHY", {"RUNNING": 1}, silent=1)
 
 
 def snapshot(at, batches):
-    errors, rewards = Counter(too_long=batches), Shape(2, 2.0, 1.0, {0.01: 1.0, 0.99: 3.0})
+    errors = Counter(too_long=batches)
+    rewards = Shape(2, 2.0, 1.0, {0.01: 1.0, 0.99: 3.0})
     work = {"items": 2 * batches, "tokens": 200 * batches, "saved_tokens": 50 * batches}
     totals = Totals(batches, forward_s=batches / 2, errors=errors, rewards=rewards, **work)
     cache = PromptCacheStats(
@@ -40,7 +41,8 @@ def snapshot(at, batches):
     return status.Snapshot("reward", "RUNNING", "", at, (REPLICAS,), (MODEL,), queue, totals, cache)
 
 
-BEFORE, NOW = snapshot(10.0, 4), snapshot(12.0, 10)
+BEFORE = snapshot(10.0, 4)
+NOW = snapshot(12.0, 10)
 JOBS = {"[ppo]": JobSummary(620, 310, 20, 240, 5000, 400), "": JobSummary(None, None, 0, 1, 2, 3)}
 SCALED = replace(NOW, autoscaling=AutoscalingSummary(5, "job [ppo] is due", 61, 5002, 403, JOBS))
 NO_RESPONSE = status.Snapshot("reward", "DEPLOYING", "one moment", 11.0)
@@ -82,7 +84,8 @@ def test_status_shows_the_service_and_fails_unless_all_parts_respond(
     run_status, now, exit_code, parts, flags
 ):
     done = run_status(BEFORE, now, flags)
-    assert (done.exit_code, find_missing(done.output, parts)) == (exit_code, []), done.output
+    assert done.exit_code == exit_code, done.output
+    assert find_missing(done.output, parts) == [], done.output
 
 
 @pytest.mark.parametrize(
@@ -186,7 +189,8 @@ def test_one_jobs_details_are_a_flag_away(run_status):
     output = run_status(BEFORE, now, "--job [ppo]").output
     parts = [f"{table} of job [ppo]" for table in ("steps", "evaluation", "statistics")]
     parts += ["job [ppo]: Too long.", "1 0.500 ± 0.500 240 25%", "[ppo] 620 s 310 s"]
-    assert (find_missing(output, parts), "dpo" in output) == ([], False), output
+    assert find_missing(output, parts) == [], output
+    assert "dpo" not in output, output
     assert "job 'pp'. Its jobs are: [ppo], dpo." in run_status(BEFORE, now, "--job pp").output
     assert run_status(BEFORE, now, "--job dpo --json").exit_code == 2
 
@@ -204,7 +208,8 @@ def test_a_job_has_one_label_and_a_label_one_value(run_status):
     output = run_status(BEFORE, now, "--all").output
     assert not re.search("unnamed|doctor|expected in", output), output
     assert output.count("f6f5fad9125e") == 4
-    assert (output.count("held"), output.count("starts in")) == (1, 1)
+    assert output.count("held") == 1
+    assert output.count("starts in") == 1
     assert "waited" not in output.partition("bursts of")[0]
 
 
@@ -249,19 +254,22 @@ def test_zero_replicas_by_design_are_no_problem(run_status):
     model = replace(MODEL, model="/a/long/path" * 6)
     now = replace(NOW, models=(), standby_model=model, **with_replicas({}, on_standby=True))
     output = run_status(BEFORE, now, columns=80).output
-    assert ("WARNING" in output, "the next request starts one" in output) == (False, True)
+    assert "WARNING" not in output
+    assert "the next request starts one" in output
 
 
 def test_redirected_status_prints_every_update(monkeypatch):
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(status, "snapshot", Mock(side_effect=[BEFORE, NOW, NOW, KeyboardInterrupt]))
     done = CliRunner().invoke(main, "status --address=auto --interval=0.1")
-    assert (done.exit_code, done.output.count("reward RUNNING")) == (0, 2)
+    assert done.exit_code == 0
+    assert done.output.count("reward RUNNING") == 2
 
 
 def test_json_has_the_same_figures(run_status):
     record = json.loads(run_status(BEFORE, NOW, "--json").output)
-    assert (record["queue"]["queued_tokens"], record["totals"]["rewards"]["mean"]) == (3456, 2)
+    assert record["queue"]["queued_tokens"] == 3456
+    assert record["totals"]["rewards"]["mean"] == 2
     assert record["throughput"].items() >= {"batches_per_s": 3, "errors": {"too_long": 6}}.items()
 
 

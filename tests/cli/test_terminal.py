@@ -8,12 +8,14 @@ from cluster.cli import main
 from cluster.cli.terminal import table, text_console
 from cluster.errors import InvalidInput
 
-TEXT, SHOWN = "é\x1b[2J\r\x9b\u202e", r"é\x1b[2J\r\x9b\u202e"
+TEXT = "é\x1b[2J\r\x9b\u202e"
+SHOWN = r"é\x1b[2J\r\x9b\u202e"
 
 
 def test_an_error_escapes_controls_when_it_is_printed():
     error = InvalidInput(f"{TEXT}\nnext")
-    assert (str(error), error.message) == (f"{SHOWN}\nnext", f"{TEXT}\nnext")
+    assert str(error) == f"{SHOWN}\nnext"
+    assert error.message == f"{TEXT}\nnext"
 
 
 def test_a_table_escapes_controls(capsys):
@@ -24,4 +26,5 @@ def test_a_table_escapes_controls(capsys):
 def test_the_report_of_a_command_escapes_controls(random_checkpoint):
     rows = "\n".join(map(json.dumps, [{"prompt": "Hi", "response": "Yes"}, {TEXT: "x"}]))
     done = CliRunner().invoke(main, f"score - --model {random_checkpoint}", input=rows, color=True)
-    assert (done.exit_code, SHOWN in done.stderr) == (1, True)
+    assert done.exit_code == 1
+    assert SHOWN in done.stderr

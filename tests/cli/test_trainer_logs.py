@@ -46,7 +46,8 @@ def score_seen(tiny, seen):
 
 @pytest.mark.parametrize("name", TRAINERS)
 def test_score_gives_the_reward_of_the_runs_chats(tiny, tmp_path, name):
-    out, seen = tmp_path / "out.jsonl", read_seen(name)
+    out = tmp_path / "out.jsonl"
+    seen = read_seen(name)
     done = CliRunner().invoke(main, ["score", str(LOGS / name), "--out", out, "--model", "tiny"])
     assert done.exit_code == 0
     rows = read_values(out)
@@ -57,7 +58,9 @@ def test_score_gives_the_reward_of_the_runs_chats(tiny, tmp_path, name):
 @pytest.mark.parametrize("name", TRAINERS)
 @pytest.mark.parametrize("is_exported", [False, True])
 def test_rescore_compares_with_the_runs_reward_at_each_step(tiny, tmp_path, name, is_exported):
-    source, out, seen = LOGS / name, tmp_path / "out.jsonl", read_seen(name)
+    source = LOGS / name
+    out = tmp_path / "out.jsonl"
+    seen = read_seen(name)
     if is_exported:
         table = pd.DataFrame(read_values(source)).rename(columns=str.title)
         table.to_csv(source := tmp_path / "log.csv")
@@ -83,7 +86,9 @@ def test_a_reward_that_the_log_lacks_is_not_guessed(tmp_path, flags, message):
     out = tmp_path / "out.jsonl"
     words = ["rescore", str(LOGS / "trl-weighted"), str(out), "--model", "tiny", *flags]
     done = CliRunner().invoke(main, words)
-    assert (done.exit_code, message in done.output, out.exists()) == (2, True, False)
+    assert done.exit_code == 2
+    assert message in done.output
+    assert out.exists() is False
 
 
 def test_a_damaged_cell_is_not_left_out_of_the_sum(tmp_path):

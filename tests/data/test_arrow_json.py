@@ -38,7 +38,8 @@ def test_invalid_json_costs_only_its_row(tmp_path, has_arrow_schema):
     table = pa.table({"a": pa.array(['"x"', "{", None], pa.json_())})
     pq.write_table(table, tmp_path / "a.parquet", store_schema=has_arrow_schema)
     first, broken, last = read_rows(tmp_path / "a.parquet")
-    assert (first.value, last.value) == ({"a": "x"}, {"a": None})
+    assert first.value == {"a": "x"}
+    assert last.value == {"a": None}
     assert "`a` has Arrow's JSON type" in broken.reason
 
 

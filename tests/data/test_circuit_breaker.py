@@ -15,7 +15,8 @@ from cluster.integrations.policy_text import score_samples_async
 from cluster.rewards.groups import make_lone_member_error
 from cluster.rewards.workers.main import make_timeout_error
 
-GOOD, BAD = made_score(1.0), ScoringFailed("the replica died")
+GOOD = made_score(1.0)
+BAD = ScoringFailed("the replica died")
 LATE = [TooLong("too long"), make_timeout_error(5), make_lone_member_error()]
 
 

@@ -83,7 +83,8 @@ BROKEN_ROWS = [
 )
 def test_an_unparsable_row_reports_its_reason_and_does_not_affect_others(file, line, message):
     first, broken, *others = read_rows(save_bytes(file % line))
-    assert (broken.number, broken.text) == (3, line.decode("utf-8", "backslashreplace"))
+    assert broken.number == 3
+    assert broken.text == line.decode("utf-8", "backslashreplace")
     assert message in broken.reason
     assert {type(row) for row in (first, *others)} == {Row}
 
@@ -111,7 +112,8 @@ def test_row_numbers_continue_across_the_sorted_files_of_a_folder(tmp_path):
     for name in ("a.jsonl", ".hidden.jsonl", "notes.txt"):
         save_bytes(b'{"a": 1}\n\n{"a": 3}\n', name)
     *rows, broken = read_rows(tmp_path)
-    assert (rows, type(broken)) == ([Row(n, {"a": n}) for n in (1, 3, 4, 5)], BrokenRow)
+    assert rows == [Row(n, {"a": n}) for n in (1, 3, 4, 5)]
+    assert type(broken) is BrokenRow
     assert list(read_rows("*.jsonl*")) == rows[:3]
     assert list(read_rows(f"file://{tmp_path}/a.jsonl")) == rows[:2]
     assert list(read_rows(f"file://{tmp_path}")) == [*rows, broken]
@@ -181,7 +183,8 @@ def test_a_file_appears_only_when_complete_and_a_symlink_is_preserved():
     with jsonl.row_writer(Path("link")) as out:
         out.write(LINES)
         assert not Path("target").exists()
-    assert (Path("link").is_symlink(), read_values("target")) == (True, ROWS)
+    assert Path("link").is_symlink() is True
+    assert read_values("target") == ROWS
 
 
 def test_writing_parquet_without_pyarrow_names_the_extra(monkeypatch):
@@ -196,7 +199,9 @@ def test_a_csv_output_is_a_table_that_pandas_and_the_reader_read(name):
     path = write_rows([{"response": text, "reward": 0.1}, {"rewards": [1.5, None]}], name)
     table = pandas.read_csv(path, sep="\t" if "tsv" in name else ",")
     assert list(table) == ["response", "reward", "rewards"]
-    assert (table.response[0], table.reward[0], table.rewards[1]) == (text, 0.1, "[1.5, null]")
+    assert table.response[0] == text
+    assert table.reward[0] == 0.1
+    assert table.rewards[1] == "[1.5, null]"
     assert read_values(path) == [
         {"response": text, "reward": "0.1", "rewards": None},
         {"response": None, "reward": None, "rewards": "[1.5, null]"},

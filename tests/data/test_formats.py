@@ -18,8 +18,10 @@ def parse_chats(row, columns=None):
     return [BUILT_IN.read(one).chat for one in ask_of(row, columns).conversations]
 
 
-USER, REPLY = message("user", "hi"), message("assistant", "yes")
-GOOD, BAD = [USER, REPLY], [USER, message("assistant", "no")]
+USER = message("user", "hi")
+REPLY = message("assistant", "yes")
+GOOD = [USER, REPLY]
+BAD = [USER, message("assistant", "no")]
 SYSTEM = message("system", "be kind")
 PAIR = {"chosen": "yes", "rejected": "no"}
 HH = "Human: hi\n\nAssistant: "
@@ -72,7 +74,8 @@ TRANSCRIPT = "User: hi\nAssistant: yes\nUser: hi\nAssistant: "
 HELPSTEER = "hi\n<extra_id_1>Assistant\nyes\n<extra_id_1>User\nhi"
 OASST = [{"role": "prompter", "text": "hi"}, {"role": "assistant", "text": "yes"}]
 RUNAWAY = "\n\nHuman: thanks\n\nAssistant: welcome"
-TOOLS, KWARGS = [{"type": "function", "function": {"name": "add"}}], {"enable_thinking": False}
+TOOLS = [{"type": "function", "function": {"name": "add"}}]
+KWARGS = {"enable_thinking": False}
 ODD_TURNS = [USER, message("assistant", ""), message("user", "Human: b\n\nc"), USER]
 LIKE_A_TRANSCRIPT = "system\n" + "user\n" * 200_000  # a quadratic search would take hours
 RUNS_ON = [USER, message("assistant", f"yes{RUNAWAY}")]

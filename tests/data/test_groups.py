@@ -17,7 +17,8 @@ from cluster.offline.score_rows import score_rows
 from cluster.rewards.plan import make_failed_component
 from cluster.types import Component
 
-USER, YO = {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Yo"}
+USER = {"role": "user", "content": "Hi"}
+YO = {"role": "assistant", "content": "Yo"}
 DIALOGUE = "\n\nHuman: Hi\n\nAssistant:"
 FORMS = {
     "texts": {"prompt": "Hi", "response": ["Yo", "x", "Yo"], "answers": ["x", "y", "z"]},
@@ -29,7 +30,8 @@ FORMS = {
 @pytest.mark.parametrize("row", FORMS.values(), ids=FORMS)
 def test_a_row_becomes_its_prompt_and_the_responses_that_have_a_reward(tmp_path, row):
     [group] = read_groups(write_lines(tmp_path / "in", ["", row | {"rewards": [1, None, -2.5]}]))
-    assert (group.number, group.prompt) == (2, (USER,))
+    assert group.number == 2
+    assert group.prompt == (USER,)
     found = [(one.index, one.reward, one.messages, one.n_chars) for one in group.responses]
     assert found == [(0, 1, (YO,), 2), (2, -2.5, (YO,), 2)]
 
@@ -60,26 +62,34 @@ INVALID_ROWS = [
 @pytest.mark.parametrize(("row", "item", "cause"), INVALID_ROWS)
 def test_an_invalid_row_is_rejected_naming_the_response_and_the_cause(tmp_path, row, item, cause):
     [reject] = read_groups(write_lines(tmp_path / "in", [row]))
-    assert (type(reject.error), reject.error.item) == (InvalidInput, item)
+    assert type(reject.error) is InvalidInput
+    assert reject.error.item == item
     assert cause in reject.error.message
 
 
 def test_the_rejects_file_has_the_invalid_rows_of_the_last_completed_run(tmp_path):
     def select(*rows):
-        source, rejects = write_lines(tmp_path / "in", rows), Rejects(kept)
+        source = write_lines(tmp_path / "in", rows)
+        rejects = Rejects(kept)
         best_of_n_file(str(source), tmp_path / "out", rejects=rejects)
         return rejects.lines()
 
-    kept, good, bad = tmp_path / "rejects", annotated([1]), annotated([1, math.inf]) | {"id": "x"}
-    assert (select(good), kept.exists()) == ([], False)
+    kept = tmp_path / "rejects"
+    good = annotated([1])
+    bad = annotated([1, math.inf]) | {"id": "x"}
+    assert select(good) == []
+    assert kept.exists() is False
     summary = select(good, "", bad, *["{oops"] * 25)
     assert summary[20:] == ["... and 6 more invalid rows", f"invalid rows were written to {kept}"]
     with pytest.raises(InvalidInput):
         select("{oops")
     first, second, *_ = read_lines(kept)
-    assert (first.pop("error")["item"], first) == ("responses[1]", bad)
-    assert (second["error"]["line"], second["text"]) == (4, "{oops")
-    assert (select(good), kept.read_text()) == ([], "")
+    assert first.pop("error")["item"] == "responses[1]"
+    assert first == bad
+    assert second["error"]["line"] == 4
+    assert second["text"] == "{oops"
+    assert select(good) == []
+    assert kept.read_text() == ""
 
 
 def test_a_scored_row_reports_its_new_rewards_not_its_old_columns(tmp_path):
@@ -97,11 +107,13 @@ def test_rows_store_reward_components_and_selection_can_rank_by_one(tmp_path):
     error.made_of({"correct": make_failed_component("rule", error)})
     service = Mock(return_value=[result(1.0, 1.0), result(4.0, 0.0), error])
     sample = {"prompt": "2 + 2?", "responses": ["4", "five", "hangs"], "answer": "4"}
-    source, out = write_lines(tmp_path / "in", [sample] * 2), tmp_path / "out"
+    source = write_lines(tmp_path / "in", [sample] * 2)
+    out = tmp_path / "out"
     row, _ = score_rows(read_rows(source), service, window=3, fields=["answer"])
     assert service.mock_calls == [call(ANY, fields=[{"answer": "4"}] * 3)] * 2  # one per window
     right, _, failed = (one["correct"] for one in row.value["reward_components"])
-    assert (row.rewards, right) == ((1.0, 4.0), {"value": 1.0, "source": "rule"})
+    assert row.rewards == (1.0, 4.0)
+    assert right == {"value": 1.0, "source": "rule"}
     assert failed == {"value": None, "source": "rule", "code": "scoring_failed", "message": "hung"}
 
     in_parquet = {"reward_components": [*row.value["reward_components"][:2], {"correct": None}]}

@@ -35,17 +35,20 @@ def test_transparent_pixels_become_white(mode):
     if "A" not in mode:
         image.info["transparency"] = image.getpixel((0, 0))
     sent = send(image)
-    assert (sent.format, sent.getpixel((4, 4))) == ("JPEG", (255, 255, 255))
+    assert sent.format == "JPEG"
+    assert sent.getpixel((4, 4)) == (255, 255, 255)
     assert 80 < sent.getpixel((99, 99))[0] < 160
 
 
 @pytest.mark.parametrize("kind", ["jpeg", "png", "tiff"])
 def test_a_photo_stays_upright(kind):
-    stored, exif = Image.fromarray(NOISE), Image.Exif()
+    stored = Image.fromarray(NOISE)
+    exif = Image.Exif()
     stored.paste("white", (0, 0, 32, 32))
     exif[ExifTags.Base.Orientation] = 6  # A viewer turns it clockwise.
     sent = send(save(stored, kind, exif=exif, **{"quality": 100} if kind == "jpeg" else {}))
-    assert (sent.size, dict(sent.getexif())) == ((192, 256), {})
+    assert sent.size == (192, 256)
+    assert dict(sent.getexif()) == {}
     assert min(sent.getpixel((188, 4))) > 250
 
 

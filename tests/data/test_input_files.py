@@ -33,7 +33,8 @@ for load, *arguments in (
 
 @pytest.mark.slow
 def test_an_unreachable_hub_gets_few_requests_and_cached_models_load(tmp_path, random_checkpoint):
-    cache, requests = tmp_path / "hub/models--some--model", []
+    cache = tmp_path / "hub/models--some--model"
+    requests = []
     shutil.copytree(random_checkpoint, cache / "snapshots/abc")
     (cache / "refs").mkdir()
     (cache / "refs/main").write_text("abc")

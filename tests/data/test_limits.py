@@ -20,7 +20,8 @@ from cluster.serving.calls import CallOptions
 from cluster.serving.client.actor_call import make_score_arguments
 from cluster.serving.client.http.request import serialize_items
 
-USER, REPLY = {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello."}
+USER = {"role": "user", "content": "Hi"}
+REPLY = {"role": "assistant", "content": "Hello."}
 GOOD = [USER, REPLY]
 TEMPLATE = "{{ tools | tojson }}{{ x | tojson if x }}{{ messages | tojson }}"
 

@@ -106,7 +106,8 @@ def test_malformed_items_are_invalid_input(items):
 
 
 def test_a_pair_with_tools_is_read_alike_over_http():
-    pair, tools = ([ASKED], "analysisHm.assistantfinalSunny."), [{"name": "look_up"}]
+    pair = ([ASKED], "analysisHm.assistantfinalSunny.")
+    tools = [{"name": "look_up"}]
     [item] = parse_item(0, {"prompt": pair[0], "response": pair[1], "tools": tools})
     expected = ChatWithTools([ASKED, answer("Sunny.", reasoning_content="Hm.")], tools)
     for conversation in (item.conversation, ChatWithTools(pair, tools)):

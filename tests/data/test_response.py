@@ -31,7 +31,9 @@ def assistant(content, **fields):
 )
 def test_finished_reasoning(conversation):
     response = parse_response(conversation)
-    assert (response.reasoning, response.answer, response.finished) == ("Add.", "12", True)
+    assert response.reasoning == "Add."
+    assert response.answer == "12"
+    assert response.finished is True
     assert "".join(response.full_text.split()) == "<think>Add.</think>12"
 
 
@@ -48,7 +50,9 @@ def test_finished_reasoning(conversation):
 )
 def test_unfinished_reasoning_has_no_answer(conversation):
     response = parse_response(conversation)
-    assert (response.reasoning, response.answer, response.finished) == ("Maybe 12", "", False)
+    assert response.reasoning == "Maybe 12"
+    assert response.answer == ""
+    assert response.finished is False
     assert "</think>" not in response.full_text
 
 
@@ -73,7 +77,9 @@ def test_tool_calls_and_finish_reason():
     turn = assistant(None, tool_calls=calls, reasoning_content="Call it.")
     chat = ChatWithTools([USER, turn], [{"name": "add"}])
     response = parse_response(chat)
-    assert (response.tool_calls, response.tools, response.finished) == (calls, chat.tools, True)
+    assert response.tool_calls == calls
+    assert response.tools == chat.tools
+    assert response.finished is True
     assert not parse_response(chat, {"finish_reason": "length"}).finished
 
 

@@ -32,7 +32,8 @@ def test_a_transform_matches_its_formula_and_leaves_its_input(name, parameters, 
     raw = np.array(rewards, float)
     found = apply_step(TransformConfig(name, parameters), raw)
     np.testing.assert_allclose(found, expected, atol=1e-7)
-    assert (found.dtype, raw.tolist()) == (np.float64, rewards)
+    assert found.dtype == np.float64
+    assert raw.tolist() == rewards
 
 
 INVALID_CASES = [

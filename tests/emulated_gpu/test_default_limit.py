@@ -33,7 +33,8 @@ def configure(folder, shapes, settings):
 
 def test_figure_llama_3_1_scores_its_longest_chats_within_23_gib(tmp_path):
     config = configure(tmp_path, LONG, {})
-    engine, advice = Engine.load(config), describe_max_tokens_saving(config)
+    engine = Engine.load(config)
+    advice = describe_max_tokens_saving(config)
     print(f"\nLlama-3.1-8B: limit {config.max_memory_gib} GiB. {advice}")
     assert list_fallbacks(engine.info) == []
     for chats in (unrelated(*[512] * 32), unrelated(131_072), group(4, 130_000, 1000)):

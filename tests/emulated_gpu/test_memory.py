@@ -48,12 +48,14 @@ def test_figure_loading_keeps_no_spare_memory_and_full_batches_fit(llama_8b):
     spare = (torch.cuda.memory_reserved() - torch.cuda.memory_allocated()) / GIB
     cache = engine.prompt_stats.max_bytes
     show(f"{spare:.2f} GiB reserved but unused after loading; {cache / GIB:.1f} GiB of cache")
-    assert (engine.info.execution_plan, list_fallbacks(engine.info)) == (PLAN, [])
+    assert engine.info.execution_plan == PLAN
+    assert list_fallbacks(engine.info) == []
     assert spare <= 2
     before = count_failed_allocations()
     for chats in (FULL_BATCH, group(8, 300, 2000), unrelated(8192, 8192), group(400, 3900, 30)):
         rewards(engine, chats)
-    assert (count_failed_allocations(), engine.prompt_stats.max_bytes) == (before, cache)
+    assert count_failed_allocations() == before
+    assert engine.prompt_stats.max_bytes == cache
     assert torch.cuda.memory_reserved() > 0.85 * torch.cuda.mem_get_info()[1]
 
 
@@ -61,7 +63,8 @@ def test_figure_loading_keeps_no_spare_memory_and_full_batches_fit(llama_8b):
 def test_figure_many_short_responses_to_a_long_prompt(llama_8b):
     engine = load_engine(llama_8b, **DEFAULTS)
     rewards(engine, unrelated(100))
-    resident, failed = torch.cuda.memory_allocated(), count_failed_allocations()
+    resident = torch.cuda.memory_allocated()
+    failed = count_failed_allocations()
     torch.cuda.reset_peak_memory_stats()
     rewards(engine, group(1000, prompt=3900, response=12))
     extra = (torch.cuda.max_memory_allocated() - resident) / GIB
@@ -73,7 +76,8 @@ def test_figure_many_short_responses_to_a_long_prompt(llama_8b):
 
 @pytest.mark.cards("H100")
 def test_figure_long_episodes_stay_in_the_cache(llama_8b):
-    engine, episodes = load_engine(llama_8b, **AS_SHIPPED), unrelated(*[16_384] * 16)
+    engine = load_engine(llama_8b, **AS_SHIPPED)
+    episodes = unrelated(*[16_384] * 16)
     for end in range(2048, 16_385, 2048):
         rewards(engine, [Encoding(episode.input_ids[:end]) for episode in episodes])
     ratio = engine.prompt_stats.computed_tokens / (16 * 16_384)
@@ -83,13 +87,16 @@ def test_figure_long_episodes_stay_in_the_cache(llama_8b):
 
 async def update(config, models, during_update=nullcontext):
     """Serve each model in turn, and return the plans and the cache sizes in GiB."""
-    replica, plans, caches = Replica(EngineConfig(**config), EngineFactory(), 600), [], []
+    replica = Replica(EngineConfig(**config), EngineFactory(), 600)
+    plans = []
+    caches = []
     for model in models:
         with during_update() if plans else nullcontext():
             await replica.reconfigure({"model": model})
         await replica.score(EncodedBatch.from_encodings(FULL_BATCH))
         info = await replica.info()
-        assert (info.model, list_fallbacks(info)) == (model, []), info.load_error
+        assert info.model == model, info.load_error
+        assert list_fallbacks(info) == [], info.load_error
         plans.append(info.execution_plan)
         caches.append((await replica.prompt_cache()).max_bytes / GIB)
     return plans, caches
@@ -106,7 +113,8 @@ async def test_figure_a_rolling_update_equals_a_fresh_replica(llama_8b, tmp_path
 
 @pytest.mark.cards("A100-40")
 async def test_an_update_without_memory_for_its_self_checks_keeps_the_plan(llama_8b, tmp_path):
-    models, before = [llama_8b, save_sparse_checkpoint(tmp_path)], count_failed_allocations()
+    models = [llama_8b, save_sparse_checkpoint(tmp_path)]
+    before = count_failed_allocations()
     config = DEFAULTS | {"prompt_cache_mib": 64}
     plans, _ = await update(config, models, lambda: only_free(16))
     assert plans == [PLAN, PLAN]
@@ -125,7 +133,8 @@ def test_a_lack_of_memory_at_load_is_reported_as_such(llama_8b):
 @pytest.mark.cards("L4")
 def test_the_cache_survives_long_chats_and_recovers_from_a_lack_of_memory(llama_8b):
     engine = load_engine(llama_8b, **AS_SHIPPED)
-    size, before = engine.prompt_stats.max_bytes, count_failed_allocations()
+    size = engine.prompt_stats.max_bytes
+    before = count_failed_allocations()
     rewards(engine, unrelated(131_072, 131_071))
     assert count_failed_allocations() > before
     assert engine.prompt_stats.max_bytes == size

@@ -76,10 +76,8 @@ def test_gemma_2_without_a_soft_capping_kernel_reports_eager_attention(tmp_path)
 
 @pytest.mark.cards("L4")
 def test_fp8_halves_the_weights_and_keeps_the_plan(tmp_path):
-    model, before = (
-        save_sparse_checkpoint(tmp_path, num_hidden_layers=4),
-        torch.cuda.memory_allocated(),
-    )
+    model = save_sparse_checkpoint(tmp_path, num_hidden_layers=4)
+    before = torch.cuda.memory_allocated()
     engine = load_engine(model, device="cuda", quantization="fp8")
     assert torch.cuda.memory_allocated() - before == pytest.approx((0.98 + 0.81) * GIB, rel=0.05)
     assert engine.info.execution_plan.startswith("fused triton layers, varlen")

@@ -80,7 +80,8 @@ def test_figure_the_verl_recipe_leaves_10_gib_beside_an_8b_reward_model(mesh, tm
     critic.update()
     actor.update()
     torch.cuda.empty_cache()
-    peak, kept = torch.cuda.max_memory_allocated() / GIB, torch.cuda.memory_reserved() / GIB
+    peak = torch.cuda.max_memory_allocated() / GIB
+    kept = torch.cuda.memory_reserved() / GIB
     vllm = policy["rollout"]["gpu_memory_utilization"] * torch.cuda.mem_get_info()[1] / GIB
     print(
         f"\nverl's recipe: an update takes {peak:.1f} GiB and leaves {left - peak:.1f}; generation "
@@ -94,7 +95,8 @@ def test_figure_the_verl_recipe_leaves_10_gib_beside_an_8b_reward_model(mesh, tm
 def test_figure_verls_qwen3_example_fits_only_by_taking_turns(mesh, llama_8b):
     """Each side runs while the driver counts what the other was measured to hold."""
     total = torch.cuda.mem_get_info()[1]
-    others, vllm = get_variable("foreign_bytes"), int(0.8 * total)
+    others = get_variable("foreign_bytes")
+    vllm = int(0.8 * total)
     others.value = CONTEXTS_GIB * GIB
     settings = {"ppo_max_token_len_per_gpu": 24_576}
     actor = Learner(transformers.Qwen3ForCausalLM, mesh, settings, "fsdp_config", QWEN3_8B)

@@ -17,7 +17,8 @@ SERVE = [sys.executable, "-m", "ray.serve.scripts"]
 @pytest.mark.ray
 @pytest.mark.cards("L4")
 def test_serve_run_scores_with_the_shipped_config(llama_8b, lone_env, tmp_path):
-    config, port = yaml.safe_load(SHIPPED.read_text()), free_port()
+    config = yaml.safe_load(SHIPPED.read_text())
+    port = free_port()
     config["http_options"]["port"] = port
     replica, _ = config["applications"][0]["deployments"]
     replica["user_config"] = {"model": llama_8b}

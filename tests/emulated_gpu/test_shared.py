@@ -46,7 +46,8 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
     second = save_sparse_checkpoint(tmp_path / "second")
     replica = Replica(EngineConfig(**FSFAIRX), SharedGpuFactory(), 600)
     await replica.reconfigure({"model": llama_8b})
-    ready, limit = used_gib(), (await replica.served()).engine.max_memory_gib
+    ready = used_gib()
+    limit = (await replica.served()).engine.max_memory_gib
     leave_free(limit - ready)
 
     async def check(model, batches):
@@ -57,7 +58,8 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
             assert used_gib() == pytest.approx(ready, abs=0.07)
         assert torch.cuda.memory_stats()["num_ooms"] == n_failed
         info = await replica.info()
-        assert (info.model, list_fallbacks(info)) == (model, []), info.load_error
+        assert info.model == model, info.load_error
+        assert list_fallbacks(info) == [], info.load_error
         return info.load_error
 
     await check(llama_8b, BATCHES)
@@ -67,7 +69,8 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
         larger = save_sparse_checkpoint(tmp_path / str(n_layers), num_hidden_layers=n_layers)
         await replica.reconfigure({"model": larger})
         assert f"no room for {cause}. Raise" in await check(second, BATCHES[:1])
-    peak, cache = get_variable("peak_bytes").value / GIB, (await replica.prompt_cache()).max_bytes
+    peak = get_variable("peak_bytes").value / GIB
+    cache = (await replica.prompt_cache()).max_bytes
     print(f"\nlimit {limit}, ready {ready:.2f}, peak {peak:.2f}, cache {cache / GIB:.2f} GiB")
     assert peak <= limit <= 19
     assert "lower it by 0.24" in describe_footprint(limit, torch.device("cuda"))
@@ -76,7 +79,8 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
 def test_figure_a_small_model_keeps_its_footprint_through_its_longest_chat_and_sleep(tmp_path):
     model = save_sparse_checkpoint(tmp_path, **QWEN3_06B)
     limit = estimate_footprint_gib(EngineConfig(model=model))
-    engine, ready = load_engine(model, device="cuda", max_memory_gib=limit), used_gib()
+    engine = load_engine(model, device="cuda", max_memory_gib=limit)
+    ready = used_gib()
     print(f"\nQwen3-0.6B: limit {limit}, ready {ready:.2f} GiB")
     rewards(engine, unrelated(40_960))
     assert used_gib() == pytest.approx(ready, abs=0.07)
@@ -98,7 +102,8 @@ def test_figure_a_small_model_keeps_its_footprint_through_its_longest_chat_and_s
 )
 def test_a_limit_that_is_too_small_fails_at_load(tmp_path, settings, cause):
     shapes = QWEN3_06B | {"num_hidden_layers": 2, "max_position_embeddings": 200_000}
-    model, settings = save_sparse_checkpoint(tmp_path, **shapes), FSFAIRX | settings
+    model = save_sparse_checkpoint(tmp_path, **shapes)
+    settings = FSFAIRX | settings
     with pytest.raises(ModelRefused, match=rf"no room for {cause}.* engine.max_memory_gib to \d"):
         load_engine(model, max_memory_gib=3, **settings)
     assert torch.cuda.get_per_process_memory_fraction() == 1
@@ -146,7 +151,8 @@ def test_eager_attention_finds_memory_for_its_many_small_tensors(tmp_path):
 
 
 def test_adapters_do_not_change_the_footprint(random_checkpoint, tmp_path):
-    engine, ready = load_engine(random_checkpoint, device="cuda", max_memory_gib=2), used_gib()
+    engine = load_engine(random_checkpoint, device="cuda", max_memory_gib=2)
+    ready = used_gib()
     adapters = {"kind": str(save_adapter(tmp_path / "kind", random_checkpoint))}
     adapted = engine.with_adapters(replace(engine.config, adapters=adapters))
     assert used_gib() == pytest.approx(ready, abs=0.07)

@@ -67,7 +67,8 @@ def test_the_float32_checks_find_a_fault_of_1_percent_without_copying_weights(
     for name, x in model.module.state_dict().items():
         assert x.data_ptr() == before[name][0]
         assert torch.equal(x.cpu(), before[name][1])
-    run_mlp, pooled = LlamaLayers._run_mlp, PackedRewardModel.compute_pooled
+    run_mlp = LlamaLayers._run_mlp
+    pooled = PackedRewardModel.compute_pooled
     monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: 1.01 * run_mlp(*args))
     assert not are_fused_layers_accurate(model)
     monkeypatch.setattr(PackedRewardModel, "compute_pooled", lambda *args: 1.01 * pooled(*args))

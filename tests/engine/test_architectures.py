@@ -84,7 +84,8 @@ def test_a_packing_fault_falls_back_to_transformers_with_one_warning(
     pack = packing.pack
     monkeypatch.setattr(packing, "pack", lambda *args: fault(pack(*args)))
     info = load_engine(random_checkpoint, numerics=numerics).info
-    assert (info.forward, info.numerics) == ("own", numerics)
+    assert info.forward == "own"
+    assert info.numerics == numerics
     assert fault is not shift_a_position or "hidden states differ" in info.not_packed
     [warning] = [message for message in caplog.messages if "Transformers forward" in message]
     assert info.architecture in warning

@@ -54,9 +54,12 @@ class Attention:
         rng = np.random.default_rng(0)
         batch = pack(mix, numerics, 1, [int(rng.integers(e.n_tokens)) * use_cache for e in mix])
         ids, positions = with_cached_keys(batch, mix)
-        self.backend, self.batch, self.states = load_backend(name.split(",")[0], CPU), batch, []
+        self.backend = load_backend(name.split(",")[0], CPU)
+        self.batch = batch
+        self.states = []
         dtype = dtype or (torch.bfloat16 if name in ("tiled", "varlen") else torch.float32)
-        (n_heads, n_kv, size), generator = heads, torch.Generator().manual_seed(0)
+        n_heads, n_kv, size = heads
+        generator = torch.Generator().manual_seed(0)
         for n, first in ((n_heads, batch.n_cached), (n_kv, 0), (n_kv, 0)):
             by_id, by_position = torch.randn(2, 512, n, size, generator=generator)
             rows = 0.7 * (by_id[ids[first:]] + by_position[positions[first:]])
@@ -68,7 +71,9 @@ class Attention:
 
     def compute_reference(self, layer):
         """Compute attention in float64 from each segment's full score matrix."""
-        batch, heads, outs = self.batch, len(self.states[0]), []
+        batch = self.batch
+        heads = len(self.states[0])
+        outs = []
         query, key, value = (x.double().repeat_interleave(heads // len(x), 0) for x in self.states)
         for segment in batch.computed:
             rows = slice(segment.start - batch.n_cached, segment.end - batch.n_cached)
@@ -110,7 +115,8 @@ def test_outputs_match_the_reference(backend, options, mix):
 @pytest.mark.parametrize(("name", "bound"), [("padded", 1e-4), ("eager", 1e-4), ("varlen", 0.05)])
 @for_mixes(6)
 def test_gradients_match_the_reference(name, bound, options, mix):
-    attention, layer = Attention(name, mix[:4]), LAYERS[options]
+    attention = Attention(name, mix[:4])
+    layer = LAYERS[options]
     leaves = [x.requires_grad_() for x in attention.states]
     if layer.sinks_H is not None:
         layer = replace(layer, sinks_H=SINKS.clone().requires_grad_())
@@ -195,7 +201,8 @@ def test_the_float32_kernel_works_with_each_vector_width(monkeypatch, features):
 
 
 def capture_layer_options(causal_module=True, **arguments):
-    state, module = torch.zeros(1, 2, 5, 4), Mock(layer_idx=3, is_causal=causal_module)
+    state = torch.zeros(1, 2, 5, 4)
+    module = Mock(layer_idx=3, is_causal=causal_module)
     arguments = {"attention_mask": None, "segments": Mock(return_value=state)} | arguments
     AttentionInterface()["segments"](module, state, state, state, **arguments)
     return arguments["segments"].call_args.args[-1]

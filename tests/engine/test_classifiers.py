@@ -83,7 +83,8 @@ def scores(folder, inputs, **settings):
     [*((family, {}) for family in ENCODERS), ("ModernBert", {"classifier_pooling": "mean"})],
 )
 def test_pairs_and_texts_match_the_pipeline_in_any_batch(tmp_path, family, fields):
-    folder, inputs = save_encoder(tmp_path, family, **fields), [*PAIRS, "a plain text"]
+    folder = save_encoder(tmp_path, family, **fields)
+    inputs = [*PAIRS, "a plain text"]
     expected = pipeline_scores(folder, inputs)
     assert np.std(expected) > 0.01
     assert scores(folder, inputs, numerics="reference", device="cpu") == expected
@@ -98,7 +99,8 @@ def test_pairs_and_texts_match_the_pipeline_in_any_batch(tmp_path, family, field
     assert together == alone(engine, encodings) == rewards(engine, encodings[::-1])[::-1]
     longest = " a" * (engine.info.max_tokens - 2)
     fits, too_long = OfflineScorer(engine).score([longest, longest + " a"])
-    assert (fits.n_tokens, type(too_long)) == (engine.info.max_tokens, TooLong)
+    assert fits.n_tokens == engine.info.max_tokens
+    assert type(too_long) is TooLong
 
 
 def test_a_batch_shape_that_is_not_invariant_runs_unbatched(tmp_path):
@@ -118,7 +120,8 @@ def test_a_label_is_chosen_by_name_or_index(tmp_path, kind, activation):
         save_encoder(tmp_path, **LABELS)
     else:
         save_random(tmp_path, "LlamaConfig", LABELS)
-    texts, settings = ["it is good", "no"], {"activation": activation, "dtype": "float32"}
+    texts = ["it is good", "no"]
+    settings = {"activation": activation, "dtype": "float32"}
     expected = pytest.approx(pipeline_scores(tmp_path, texts, "good", activation), abs=1e-5)
     assert scores(tmp_path, texts, label="good", **settings) == expected
     assert scores(tmp_path, texts, label=2, **settings) == expected
@@ -140,7 +143,8 @@ def test_token_ids_that_a_caller_padded_score_as_the_masked_batch(tmp_path):
 
 
 def test_a_template_chooses_the_text_that_a_classifier_sees(tmp_path):
-    folder, template = save_encoder(tmp_path), tmp_path / "response.jinja"
+    folder = save_encoder(tmp_path)
+    template = tmp_path / "response.jinja"
     template.write_bytes("{{ messages[-1].content }}\r\n".encode("utf-8-sig"))
     expected = pipeline_scores(folder, [response for _, response in PAIRS])
     assert scores(folder, PAIRS, chat_template=str(template)) == pytest.approx(expected, abs=1e-4)
@@ -189,7 +193,8 @@ def test_doctor_and_the_loader_give_the_same_reason(tmp_path, fields, settings, 
     with pytest.raises(ModelRefused, match=reason) as raised:
         load_engine(folder, **settings)
     *_, last = model_checks(EngineConfig(model=folder, **settings))
-    assert (last.state, last.found) == ("problem", str(raised.value))
+    assert last.state == "problem"
+    assert last.found == str(raised.value)
 
 
 def test_weights_from_a_training_job_replace_the_loaded_ones(tmp_path):
@@ -233,7 +238,8 @@ def test_an_encoder_with_custom_code_runs_that_code_unchanged(tmp_path):
     (tmp_path / "custom.py").write_text(MEAN_POOLING)
     edit_config(tmp_path, auto_map={"AutoModelForSequenceClassification": "custom.Model"})
     report = verify(EngineConfig(model=folder, trust_remote_code=True))
-    assert (report.passed, report.info.architecture) == (True, "Model")
+    assert report.passed is True
+    assert report.info.architecture == "Model"
 
 
 def test_an_encoder_cannot_be_a_hosted_judge(tmp_path):

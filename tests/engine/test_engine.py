@@ -37,8 +37,11 @@ def is_cache_allocated(engine):
 def test_a_score_reports_its_token_counts_and_revision(engine):
     encoding = engine.encoder.encode(HI)
     (score,) = engine.score([encoding])
-    assert (score.n_tokens, score.n_bos, score.truncated) == (encoding.n_tokens, 1, False)
-    assert (score.numerics, score.queue_s) == ("fast", 0.0)
+    assert score.n_tokens == encoding.n_tokens
+    assert score.n_bos == 1
+    assert score.truncated is False
+    assert score.numerics == "fast"
+    assert score.queue_s == 0.0
     assert score.forward_s > 0
     assert score.revision == engine.info.revision != "unknown"
     assert engine.score([]) == []
@@ -55,7 +58,8 @@ def test_a_score_reports_its_token_counts_and_revision(engine):
 )
 def test_out_of_memory_frees_the_prefix_cache_and_splits_the_batch(engine, monkeypatch, full):
     chats = unrelated(40, 5, 100, 30, 10)
-    whole, original = rewards(engine, chats), engine.compute_rewards
+    whole = rewards(engine, chats)
+    original = engine.compute_rewards
     rewards(engine, CHATS)
 
     def small_memory(batch, *rest):
@@ -66,7 +70,8 @@ def test_out_of_memory_frees_the_prefix_cache_and_splits_the_batch(engine, monke
     monkeypatch.setattr(engine, "compute_rewards", small_memory)
     results = engine.score(chats)
     error = results.pop(2)
-    assert (type(error), error.item) == (ScoringFailed, 2)
+    assert type(error) is ScoringFailed
+    assert error.item == 2
     assert "out of memory on 100 tokens alone" in error.message
     assert [r.reward for r in results] == pytest.approx(whole[:2] + whole[3:], abs=BF16_BOUND)
 
@@ -97,7 +102,8 @@ def test_out_of_memory_is_not_the_fault_of_a_length_that_has_fitted(engine, monk
 
 def test_a_chat_that_fits_only_without_the_cache_is_scored(random_checkpoint):
     engine = load_engine(random_checkpoint)
-    expected, size = rewards(engine, CHATS[:1]), engine.prompt_stats.max_bytes
+    expected = rewards(engine, CHATS[:1])
+    size = engine.prompt_stats.max_bytes
 
     def fail_while_cached(*_):
         if is_cache_allocated(engine):
@@ -117,7 +123,8 @@ def test_a_non_finite_reward_fails_only_its_item(engine, monkeypatch, bad):
     monkeypatch.setattr(engine, "compute_rewards", lambda *_: next(outputs))
     results = engine.score(CHATS)
     [error] = [result for result in results if not isinstance(result, Score)]
-    assert (type(error), error.item) == (NotFinite, results.index(error))
+    assert type(error) is NotFinite
+    assert error.item == results.index(error)
 
 
 @pytest.mark.parametrize(
@@ -155,13 +162,15 @@ def test_a_single_chat_instead_of_a_list_is_rejected(engine, one):
 
 
 def test_offline_scoring_reports_progress_and_keeps_results_in_order(load):
-    engine, counted = load(device="cpu", token_budget=64), []
+    engine = load(device="cpu", token_budget=64)
+    counted = []
     scorer = OfflineScorer(engine)
     scorer.on_tokens = counted.append
     chats = [("Say it.", f"number {n} " * (1 + n % 7)) for n in range(24)]
     *scores, bad = scorer.score([*chats, []])
     assert [score.reward for score in scores] == alone(engine, scorer.encode(chats))
-    assert (type(bad), bad.item) == (InvalidInput, 24)
+    assert type(bad) is InvalidInput
+    assert bad.item == 24
     assert sum(counted) == sum(score.n_tokens for score in scores)
     assert min(counted[:-1]) >= FORWARDS_PER_STEP * 64
 
@@ -176,12 +185,14 @@ def test_the_example_of_offline_scoring_prints_three_rewards(pytestconfig, monke
 def test_sleep_frees_the_cache_and_weights_and_wake_restores_the_rewards(load, quantization):
     """`sleep` leaves weights on a CPU in place, so the test offloads them as on a GPU."""
     engine = load(dtype="float32", layers="model", device="cpu", quantization=quantization)
-    before, memory = rewards(engine, CHATS), HostMemory(list_tensors(engine.model.module))
+    before = rewards(engine, CHATS)
+    memory = HostMemory(list_tensors(engine.model.module))
     for _ in range(2):
         engine.sleep()
         memory.offload()
         held = sum(each.untyped_storage().nbytes() for each in engine.model.parameters())
-        assert (held, engine.prompt_stats.prompts) == (0, 0)
+        assert held == 0
+        assert engine.prompt_stats.prompts == 0
         memory.restore()
         engine.wake()
         assert rewards(engine, CHATS) == before
@@ -191,7 +202,8 @@ def test_sleep_frees_the_cache_and_weights_and_wake_restores_the_rewards(load, q
 def test_overwriting_the_checkpoint_changes_no_reward(random_checkpoint, tmp_path, numerics):
     folder = shutil.copytree(random_checkpoint, tmp_path / "model")
     engine = load_engine(folder, numerics=numerics, compute="model", prompt_cache_mib=0)
-    before, weights = rewards(engine, CHATS), folder / "model.safetensors"
+    before = rewards(engine, CHATS)
+    weights = folder / "model.safetensors"
     with weights.open("r+b") as file:
         file.write(bytes(weights.stat().st_size))
     assert rewards(engine, CHATS) == before
@@ -225,7 +237,8 @@ def train_and_update(engine):
 def test_updated_weights_score_like_a_checkpoint_of_them(tmp_path, kind, options, revision):
     """Qwen2 has biases, which the fused layers also merge."""
     engine = load_engine(save_random(tmp_path, kind, {}), **options)
-    first, saved = rewards(engine, CHATS), (tmp_path / "model.safetensors").read_bytes()
+    first = rewards(engine, CHATS)
+    saved = (tmp_path / "model.safetensors").read_bytes()
     module = train_and_update(engine)
     assert engine.shapes == {name: tensor.shape for name, tensor in module.state_dict().items()}
     assert (tmp_path / "model.safetensors").read_bytes() == saved

@@ -74,11 +74,14 @@ class Tf32(TorchFunctionMode):
 
 def test_tf32_does_not_disable_packing_and_stays_enabled(random_checkpoint):
     matmul = torch.backends.cuda.matmul
-    before, matmul.fp32_precision = matmul.fp32_precision, "tf32"
+    before = matmul.fp32_precision
+    matmul.fp32_precision = "tf32"
     try:
         with Tf32():
             info = load_engine(random_checkpoint, numerics="fast", dtype="float32").info
-        assert (info.forward, info.fallbacks, matmul.fp32_precision) == ("packed", (), "tf32")
+        assert info.forward == "packed"
+        assert info.fallbacks == ()
+        assert matmul.fp32_precision == "tf32"
     finally:
         matmul.fp32_precision = before
 
@@ -92,7 +95,8 @@ def test_rocm_gets_no_num_splits(check, use_kernel, monkeypatch):
 def test_a_failing_attention_kernel_falls_back_to_eager(check, use_kernel):
     use_kernel(Mock(side_effect=RuntimeError("no kernel image")))
     info = check(**VARLEN).info
-    assert (info.forward, "eager attention" in info.execution_plan) == ("packed", True)
+    assert info.forward == "packed"
+    assert "eager attention" in info.execution_plan
     assert "no kernel image" in info.fallbacks[0]
 
 
@@ -128,7 +132,8 @@ def test_split_dependent_attention_disables_only_prefix_sharing(check, use_kerne
 def test_newer_flash_attention_is_used_where_it_is_installed_and_correct(
     check, use_kernel, monkeypatch, major, installed, works, version
 ):
-    registry, activate = attention._registry, flash_versions.activate_newest.__wrapped__
+    registry = attention._registry
+    activate = flash_versions.activate_newest.__wrapped__
     monkeypatch.setattr(registry, "_FLASH_ATTENTION_IMPLS", {installed: Mock()})
     monkeypatch.setattr(registry, "_FLASH_ATTENTION_ACTIVE", None)
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (major, 0))
@@ -143,7 +148,8 @@ def test_newer_flash_attention_is_used_where_it_is_installed_and_correct(
 
 def round_by_crowd(output, args, _):
     """Round differently for many short sequences, as FlashAttention 4 does on Blackwell."""
-    n_sequences, longest = len(args[3]) - 1, args[5]
+    n_sequences = len(args[3]) - 1
+    longest = args[5]
     return output * 1.003 if n_sequences > 74 and longest <= 128 else output
 
 
@@ -154,7 +160,8 @@ def test_a_kernel_that_is_selected_by_the_number_of_sequences_changes_no_reward(
 ):
     monkeypatch.setattr(flash_versions, "get_active_version", lambda: version)
     use_kernel(round_by_crowd)
-    engine, crowd = check(**VARLEN), unrelated(*[8] * 128)
+    engine = check(**VARLEN)
+    crowd = unrelated(*[8] * 128)
     assert engine.info.forward == forward
     assert rewards(engine, crowd)[:8] == alone(engine, crowd[:8])
 
@@ -216,7 +223,8 @@ def test_gpu_matmul_sizes_are_compared_with_a_fixed_size_and_drops_are_reported(
     monkeypatch.setattr(probing, "_apply", lambda _, __, n: torch.full((n, 1), is_other_kernel(n)))
     monkeypatch.setattr(torch, "Generator", Mock(return_value=torch.Generator()))
     execution_plan.configure_layers(model, token_budget, "model")
-    assert (model.row_sizes[0], model.row_sizes[-1]) == (smallest, largest)
+    assert model.row_sizes[0] == smallest
+    assert model.row_sizes[-1] == largest
     assert fallback in model.fallbacks[-1]
 
 
@@ -263,7 +271,8 @@ def test_out_of_memory_in_the_size_probe_limits_the_forward_pass(check, monkeypa
     monkeypatch.setattr(execution_plan, "find_invariant_sizes_lazily", probe)
     monkeypatch.setattr(execution_plan, "largest_forward", lambda *_: 8192)
     info = check().info
-    assert (info.forward, "about 2048 tokens" in info.fallbacks[0]) == ("packed", True)
+    assert info.forward == "packed"
+    assert "about 2048 tokens" in info.fallbacks[0]
 
 
 @pytest.mark.thorough

@@ -50,18 +50,18 @@ def test_rewards_are_bitwise_equal_alone_in_a_batch_and_on_a_cache_hit(load, com
 
 
 def test_fp8_has_its_own_revision_and_uses_the_estimated_memory(load):
-    engine, plain = load(compute="model", head_dtype="float32", **FP8), load()
+    engine = load(compute="model", head_dtype="float32", **FP8)
+    plain = load()
     assert engine.score(CHATS)[0].revision == f"{plain.info.revision}+fp8"
-    assert (engine.changed(), engine.info.n_parameters) == (
-        set(),
-        plain.info.n_parameters,
-    )
+    assert engine.changed() == set()
+    assert engine.info.n_parameters == plain.info.n_parameters
     held = sum(each.nbytes for each in engine.model.parameters())
     assert held == estimate_weight_bytes(engine.config) < estimate_weight_bytes(plain.config)
 
 
 def test_published_weights_still_apply_after_a_change_of_quantization(load):
-    plain, rounded = load().info, load(compute="model", head_dtype="float32", **FP8).info
+    plain = load().info
+    rounded = load(compute="model", head_dtype="float32", **FP8).info
     for before, now in ((plain, rounded), (rounded, plain)):
         assert Published("v2", *before.source(), "owner", ()).is_based_on(*now.source())
 
@@ -69,7 +69,8 @@ def test_published_weights_still_apply_after_a_change_of_quantization(load):
 def test_an_adapter_as_the_model_applies_to_its_quantized_base(tmp_path, random_checkpoint, load):
     pytest.importorskip("peft")
     adapter = save_adapter(tmp_path, random_checkpoint, task_type="SEQ_CLS")
-    exact, base = np.array(rewards(load_engine(adapter), CHATS)), rewards(load(), CHATS)
+    exact = np.array(rewards(load_engine(adapter), CHATS))
+    base = rewards(load(), CHATS)
     actual = rewards(load_engine(adapter, **FP8), CHATS)
     assert 0 < np.abs(exact - actual).mean() < np.abs(exact - base).mean() / 3
 
@@ -94,7 +95,8 @@ def test_a_model_with_too_many_unquantizable_weights_is_rejected(tmp_path, kind,
     "message", ["no working FP8 matmul .*capability 8.9.*remove the quant", "float32 result by 2%"]
 )
 def test_a_missing_or_inaccurate_fp8_kernel_is_rejected(monkeypatch, message):
-    right, missing = torch._scaled_mm, Mock(side_effect=RuntimeError("needs capability 8.9"))
+    right = torch._scaled_mm
+    missing = Mock(side_effect=RuntimeError("needs capability 8.9"))
     kernel = (
         missing if "no working" in message else lambda *args, **named: 1.02 * right(*args, **named)
     )

@@ -59,8 +59,10 @@ def test_cuda_fp8_rewards_are_close_to_cpu_rewards_and_batch_invariant(load):
         pytest.skip("this GPU has no FP8")
     chats = [Encoding(np.arange(1, n, dtype=np.int32), 5) for n in range(9, 400, 30)]
     engine, on_cpu = (load(device=device, quantization="fp8") for device in ("cuda", "cpu"))
-    actual, expected = rewards(engine, chats), rewards(on_cpu, chats)
-    assert (engine.info.forward, actual) == ("packed", alone(engine, chats))
+    actual = rewards(engine, chats)
+    expected = rewards(on_cpu, chats)
+    assert engine.info.forward == "packed"
+    assert actual == alone(engine, chats)
     assert np.abs(np.subtract(actual, expected)).mean() < 0.3 * np.std(expected)
 
 
@@ -69,7 +71,8 @@ def test_a_sleeping_engine_holds_no_gpu_memory(random_checkpoint):
     chats = [Encoding(np.arange(1, n, dtype=np.int32), 5) for n in (9, 30, 31)]
     before = torch.cuda.memory_reserved()
     engine = load_engine(random_checkpoint, device="cuda", cuda_graph_rows=512)
-    first, awake = rewards(engine, chats), torch.cuda.memory_reserved()
+    first = rewards(engine, chats)
+    awake = torch.cuda.memory_reserved()
     for _ in range(2):
         engine.sleep()
         assert torch.cuda.memory_reserved() <= before < awake
@@ -108,7 +111,8 @@ def test_unusual_heads_and_windows_stay_packed(tmp_path, varlen_calls, fields):
 
 def test_varlen_gives_correct_gradients_under_autocast(random_checkpoint, varlen_calls):
     """As with Accelerate, weights and rotary embeddings are float32 and values are bfloat16."""
-    model, grads = load_engine(random_checkpoint, numerics="fast", dtype="float32").model, []
+    model = load_engine(random_checkpoint, numerics="fast", dtype="float32").model
+    grads = []
     for attention in ("varlen", "padded"):
         trained = PackedRewardModel(model.module.requires_grad_(), "fast", attention=attention)
         with torch.autocast("cpu", torch.bfloat16):
@@ -154,4 +158,6 @@ def test_an_8b_forward_in_fp8_stays_on_its_device():
     batch = pack([*group(3, prompt=5000), *unrelated(30)], "fast")
     with torch.no_grad():
         actual = PackedRewardModel(module, "fast", attention="varlen")(batch)
-    assert (actual.device.type, actual.dtype, actual.shape) == ("meta", torch.float32, (4,))
+    assert actual.device.type == "meta"
+    assert actual.dtype == torch.float32
+    assert actual.shape == (4,)

@@ -16,7 +16,9 @@ from cluster.engine.native import has_features
 
 EPS = 1e-2
 """Large enough that a kernel which ignores it fails."""
-FLOAT32, BFLOAT16, FLOAT16 = torch.float32, torch.bfloat16, torch.float16
+FLOAT32 = torch.float32
+BFLOAT16 = torch.bfloat16
+FLOAT16 = torch.float16
 CUDA = torch.device("cuda")
 needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs CUDA and TEST_GPU=1")
 # The interpreter truncates when it converts to bfloat16, so it is tested in float16.
@@ -90,7 +92,9 @@ def transformers_norm(x, weight):
 @pytest.mark.thorough
 @pytest.mark.parametrize("adds", [True, False])
 def test_add_norm(case, adds):
-    x, delta, weight = case.random(5, 96), case.random(5, 96), case.random(96)
+    x = case.random(5, 96)
+    delta = case.random(5, 96)
+    weight = case.random(96)
     total = x + delta if adds else x.clone()
     normed = case.ops.add_norm(x, delta if adds else None, weight, EPS)
     assert torch.equal(x, total)
@@ -99,11 +103,14 @@ def test_add_norm(case, adds):
 
 @pytest.mark.parametrize("has_norms", [True, False])
 def test_rotate(case, has_norms):
-    qkv, cosine, sine = case.random(3, 15, 96), case.random(3, 96).cos(), case.random(3, 96).sin()
+    qkv = case.random(3, 15, 96)
+    cosine = case.random(3, 96).cos()
+    sine = case.random(3, 96).sin()
     weights = (case.random(96).cos(), case.random(96).cos()) if has_norms else None
     query, key, value = qkv.to(FLOAT32, copy=True).split([9, 3, 3], 1)
     if has_norms:
-        query, key = transformers_norm(query, weights[0]), transformers_norm(key, weights[1])
+        query = transformers_norm(query, weights[0])
+        key = transformers_norm(key, weights[1])
     query, key = apply_rotary_pos_emb(query, key, cosine.float(), sine.float())
     case.ops.rotate(qkv, 3, cosine, sine, weights, EPS)
     assert_close(qkv[:, :12], torch.cat([query, key], 1))
@@ -111,7 +118,8 @@ def test_rotate(case, has_norms):
 
 
 def test_silu_mul(case):
-    gate, up = 4 * case.random(3, 1056), case.random(3, 1056)
+    gate = 4 * case.random(3, 1056)
+    up = case.random(3, 1056)
     gate[0, :6] = torch.tensor([0, 100, -100, 1e4, -1e4, 1e-6])
     expected = torch.nn.SiLU()(gate.float()) * up.float()
     assert_close(case.ops.silu_mul(torch.cat([gate, up], 1)), expected)
@@ -127,7 +135,9 @@ def test_a_non_finite_value_affects_only_its_own_row(case, bad):
 
 def test_a_row_does_not_depend_on_the_row_count(case):
     n_rows = 4 if case.kind == "interpreter" else 333
-    x, weight, turn = case.random(n_rows, 7 * 64), case.random(7 * 64), case.random(n_rows, 64)
+    x = case.random(n_rows, 7 * 64)
+    weight = case.random(7 * 64)
+    turn = case.random(n_rows, 64)
 
     def run(rows):
         qkv = x[rows].clone().view(-1, 7, 64)
@@ -145,10 +155,12 @@ def test_quantize_rows(case):
         pytest.skip("this GPU has no FP8")
     # Multiples of FP8 values need no rounding, which the interpreter gets wrong for FP8.
     exact = (50 * case.random(5, 96).float()).to(eager.FP8).float()
-    exact[:, 7], exact[2] = -448, 0
+    exact[:, 7] = -448
+    exact[2] = 0
     factors = torch.tensor([[2.0**-6], [4.0], [1.0], [1.0], [1.0]], device=exact.device)
     x = (exact * factors).to(case.dtype)
-    x[3, 1], x[4, 1] = torch.nan, torch.inf
+    x[3, 1] = torch.nan
+    x[4, 1] = torch.inf
     values, scales = case.ops.quantize_rows(x)
     assert torch.equal(values[:3].float(), exact[:3])
     torch.testing.assert_close(scales[:2], factors[:2])
@@ -162,7 +174,8 @@ def test_quantize_rows(case):
 def test_the_native_matmul_is_accurate_at_any_row_and_thread_count(dtype, stored, depth, columns):
     if dtype is BFLOAT16 and not has_features(cpu.INSTRUCTION_SETS[0]):
         pytest.skip("this CPU lacks AVX512-BF16")
-    generator, matmul = torch.Generator().manual_seed(0), cpu.NativeKernels(dtype).matmul
+    generator = torch.Generator().manual_seed(0)
+    matmul = cpu.NativeKernels(dtype).matmul
     x, bias = (
         torch.randn(shape, generator=generator).to(dtype) for shape in ((401, depth), (columns,))
     )
@@ -197,7 +210,8 @@ def build_qwen3(**sizes):
 @pytest.mark.usefixtures("interpreter")
 def test_a_forward_pass_with_triton_kernels_agrees_with_transformers():
     module = build_qwen3(hidden_size=48, intermediate_size=80, num_hidden_layers=2)
-    ids_T, rows_N = torch.arange(6), torch.tensor([2, 5])
+    ids_T = torch.arange(6)
+    rows_N = torch.tensor([2, 5])
     expected_ND = module.base_model(ids_T[None]).last_hidden_state[0, rows_N]
 
     def attend(query, key, value, layer):

@@ -49,7 +49,8 @@ def test_a_library_is_compiled_again_only_if_it_is_broken_or_its_source_changes(
 
 @needs_compiler
 def test_compiler_errors_are_logged(library, caplog):
-    assert (library("forty_two"), list(ensure_cache_folder().iterdir())) == (None, [])
+    assert library("forty_two") is None
+    assert list(ensure_cache_folder().iterdir()) == []
     assert "forty_two" in caplog.text
 
 
@@ -84,7 +85,8 @@ def test_the_reason_for_the_fallback_names_the_real_remedy(library, monkeypatch,
 
 
 def test_a_cpu_without_a_feature_compiles_nothing(library, caplog):
-    assert (library(features=("no-such-feature",)), caplog.text) == (None, "")
+    assert library(features=("no-such-feature",)) is None
+    assert caplog.text == ""
 
 
 @pytest.mark.parametrize("limit", ["", "avx512", "avx2"])

@@ -60,7 +60,8 @@ def test_packed_rewards_match_transformers_within_tolerance(load, numerics, sett
 
 def test_ids_that_end_in_pad_are_pooled_at_their_last_token(load):
     """Transformers searches for the pad id instead, and would pool the token before it."""
-    engine, ids = load(numerics="reference", dtype="float32"), np.int32([7, 8, 9, PAD_ID])
+    engine = load(numerics="reference", dtype="float32")
+    ids = np.int32([7, 8, 9, PAD_ID])
     module = engine.model.module
     assert module.config.pad_token_id == PAD_ID
     last = module.score(module.model(torch.tensor(ids)[None]).last_hidden_state[0, -1])
@@ -79,7 +80,8 @@ def test_only_a_cpu_without_bf16_instructions_computes_in_float32(monkeypatch, h
     """oneDNN reports bfloat16 support on any CPU with AVX-512, so it cannot decide."""
     monkeypatch.delenv("ATEN_CPU_CAPABILITY", raising=False)
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {has or "avx512_f": True})
-    cpu, cuda = torch.device("cpu"), torch.device("cuda")
+    cpu = torch.device("cpu")
+    cuda = torch.device("cuda")
     assert compute_dtype(EngineConfig(), cpu) is (torch.bfloat16 if has else torch.float32)
     for settings, on in (({}, cuda), ({"compute": "model"}, cpu), ({"numerics": "reference"}, cpu)):
         assert compute_dtype(EngineConfig(**settings), on) is torch.bfloat16
@@ -179,7 +181,8 @@ def test_cpu_bucket_sizes_are_few_close_and_limited_by_a_flop_budget(monkeypatch
     monkeypatch.setattr(probing, "linear", lambda rows, *_: rows)
     layers = [torch.nn.Linear(10, 10)]
     sizes = probing.find_agreeing_sizes(layers, 20_000)
-    assert (len(sizes) < 50, sizes[-1]) == (True, 20_480)
+    assert len(sizes) < 50
+    assert sizes[-1] == 20_480
     assert all(b - a <= max(128, a / 8) for a, b in pairwise(sizes))
     monkeypatch.setattr(probing, "LARGE_PROBE_FLOPS", 2 * 100 * (2304 + 2560))
     assert probing.find_agreeing_sizes(layers, 20_000)[-3:] == (2048, 2304, 2560)
@@ -229,7 +232,8 @@ def max_chats_per_forward(engine):
 def test_unpadded_experts_run_one_chat_per_forward_pass(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(bucket_sizes, "enable_expert_padding", lambda *_: False)
     engine = load_engine(save_random(tmp_path, "MixtralConfig", {}), dtype="float32")
-    assert (engine.info.forward, engine.info.numerics) == ("alone", "invariant")
+    assert engine.info.forward == "alone"
+    assert engine.info.numerics == "invariant"
     assert max_chats_per_forward(engine) == caplog.text.count("one conversation per forward") == 1
 
 
@@ -240,7 +244,8 @@ def test_a_batch_beyond_the_largest_bucket_shares_prefixes_and_is_invariant(
     skip_if_blas_rounds_by_row_position()
     engine = load(head_dtype="float32", prompt_cache_mib=0, **settings)
     chats = [Encoding(ids) for e in group(3, 300, 20) for ids in (e.input_ids, e.input_ids[:100])]
-    expected, sizes = alone(engine, chats), []
+    expected = alone(engine, chats)
+    sizes = []
     monkeypatch.setattr(engine.model, "row_sizes", (64, 128))
     fused = engine.model.fused_layers
     for layer in (
@@ -285,7 +290,8 @@ def test_split_k_is_disabled_without_overriding_the_environment(smallest_checkpo
 
 def test_the_head_pads_its_input_to_the_minimum_row_count(load):
     """Below 16 rows, CUDA sums each row in a different order. See `MIN_HEAD_ROWS`."""
-    head, summed = load().model.apply_head, Mock(wraps=torch.sum)
+    head = load().model.apply_head
+    summed = Mock(wraps=torch.sum)
     with patch.object(torch.Tensor, "sum", lambda *args: summed(*args)):
         assert torch.equal(head(torch.ones(3, 64)), head(torch.ones(40, 64))[:3])
     assert [len(call.args[0]) for call in summed.call_args_list] == [16, 40]

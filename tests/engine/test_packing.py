@@ -74,7 +74,9 @@ def test_a_plan_uses_the_prefixes_that_earlier_batches_cached():
     assert [len(group) for group in groups] == [4]
 
 
-A, B, C = [1] * 20, [2] * 20, [3] * 20
+A = [1] * 20
+B = [2] * 20
+C = [3] * 20
 GROUP = encodings(*([*range(100), 200 + i] for i in range(8)), split=100)
 SHORT = encodings(*([1, 2, 3, i] for i in range(4)))
 SPLITS = [Encoding(np.arange(50, dtype=np.int32), split) for split in (20, 30, 0)]

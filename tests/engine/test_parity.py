@@ -32,7 +32,9 @@ def skipped(result):
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32"])
 def test_reference_numerics_match_bitwise_with_any_bos_and_head_dtype(config, dtype):
     result = verify(replace(config, dtype=dtype, bos="none", head_dtype="float32"))
-    assert (result.passed, result.max_difference, result.bound_ulp) == (True, 0.0, 0.0)
+    assert result.passed is True
+    assert result.max_difference == 0.0
+    assert result.bound_ulp == 0.0
     assert skipped(result) == ["tool call", "tool result"]  # Llama-3's template omits tools.
     assert [row.name for row in result.rows] + skipped(result) == list(dict(parity.CHATS))
     rewards = [row.pipeline for row in result.rows]
@@ -43,7 +45,8 @@ def test_reference_numerics_match_bitwise_with_any_bos_and_head_dtype(config, dt
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
 def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypatch, numerics):
     config = replace(config, numerics=numerics)
-    correct, head = verify(config), PackedRewardModel.apply_head
+    correct = verify(config)
+    head = PackedRewardModel.apply_head
     assert correct.passed
     assert "checked at load" in correct.findings[-1]
     monkeypatch.setattr(self_checks.packing, "describe_difference", lambda *_: None)
@@ -58,7 +61,8 @@ def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypa
 
 @pytest.mark.thorough
 def test_an_engine_that_drops_the_bos_fails_and_is_not_served(config, monkeypatch):
-    config, encode = replace(config, verify_at_start=True), OfflineScorer.encode
+    config = replace(config, verify_at_start=True)
+    encode = OfflineScorer.encode
     load = get_backend_factory("engine", FakeGpuConfig())
     assert load(config).info.model == config.model
 
@@ -89,7 +93,8 @@ def test_the_report_explains_a_skipped_comparison_and_the_fallback(config, monke
     monkeypatch.setattr(parity, "read_free_bytes", lambda _: 0)
     result = verify(replace(config, numerics="invariant"))
     assert result.passed
-    assert (result.float32, result.info.forward) == (None, "own")
+    assert result.float32 is None
+    assert result.info.forward == "own"
     assert "not compared in float32: the float32 weights need" in result.findings[-2]
     assert "because packed attention runs in 2 of the model's 3 layers" in result.findings[-1]
     assert "fallback, one chat at a time" in result.findings[-1]
@@ -139,8 +144,10 @@ def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(
     config = replace(config, chat_template=template, max_tokens=64)
     assert "FsfairX" not in " ".join(verify(config).recipes)
     config = replace(config, model=str(shutil.copytree(locate(config.model), tmp_path / "FsfairX")))
-    default, stripped = verify(config), verify(replace(config, bos="strip"))
-    assert (default.passed, stripped.passed) == (True, True)
+    default = verify(config)
+    stripped = verify(replace(config, bos="strip"))
+    assert default.passed is True
+    assert stripped.passed is True
     assert "tokenize=True" in default.recipes[0]
     assert "--bos strip" in default.recipes[1]
     assert "--bos template" in stripped.recipes[1]

@@ -93,7 +93,8 @@ def test_a_huge_expansion_is_rejected_before_its_prefixes_are_encoded(random_che
     scorer = load(random_checkpoint, truncate="left")
     with patch.object(ChatEncoder, "encode_prefixes") as encode:
         [error] = scorer.score([EPISODE[1:3] * 1000], per_turn=True)
-    assert (type(error), encode.call_count) == (TooLong, 0)
+    assert type(error) is TooLong
+    assert encode.call_count == 0
     assert "1000 assistant turns" in error.message
 
 

@@ -39,8 +39,11 @@ def test_hits_match_misses_in_any_request_order(load, settings, mix, max_bytes, 
 def test_a_prompt_is_computed_and_stored_once_across_calls(random_checkpoint, numerics):
     engine = load_engine(random_checkpoint, numerics=numerics)
     alone(engine, group(8, prompt=300, response=40, seed=1))
-    stats, config = engine.prompt_stats, engine.model.module.config
-    assert (stats.computed_tokens, stats.hits, stats.hit_tokens) == (300 + 8 * 40, 7, 7 * 300)
+    stats = engine.prompt_stats
+    config = engine.model.module.config
+    assert stats.computed_tokens == 300 + 8 * 40
+    assert stats.hits == 7
+    assert stats.hit_tokens == 7 * 300
     width = config.num_key_value_heads * config.head_dim * config.num_hidden_layers
     assert stats.bytes == 2 * (300 + 8 * 40) * width * engine.model.dtype.itemsize
 
@@ -63,7 +66,8 @@ def test_a_batch_that_exactly_fills_the_budget_is_one_forward_pass(load):
 
 def test_every_prefix_is_computed_once_within_a_batch_and_across_calls(load):
     """Two conversations share a system prompt, and each is scored after every turn."""
-    engine, plain = load(head_dtype="float32"), load(head_dtype="float32", prompt_cache_mib=0)
+    engine = load(head_dtype="float32")
+    plain = load(head_dtype="float32", prompt_cache_mib=0)
     episodes = group(2, prompt=100, response=150, seed=2)
     turns = [Encoding(e.input_ids[:n], n - 20) for n in (150, 200, 250) for e in episodes]
     for score in (rewards, alone):
@@ -76,7 +80,8 @@ def test_every_prefix_is_computed_once_within_a_batch_and_across_calls(load):
 
 def test_the_ends_of_the_least_recently_used_prefixes_are_evicted_first(random_checkpoint):
     engine = load_engine(random_checkpoint)
-    cache, (a, b, c) = engine.prefix_cache, (group(1, seed=seed) for seed in range(3))
+    cache = engine.prefix_cache
+    a, b, c = (group(1, seed=seed) for seed in range(3))
     rewards(engine, a)
     cache.resize(engine.prompt_stats.bytes // 70 * 170)
     alone(engine, a + b + a + c)
@@ -90,14 +95,17 @@ def test_a_failed_forward_pass_caches_nothing_and_leaks_no_slots(random_checkpoi
     engine = load_engine(random_checkpoint)
     with patch.object(engine.model, "apply_head", side_effect=KeyError), pytest.raises(KeyError):
         engine.score(group(2))
-    assert (engine.prompt_stats.bytes, engine.prefix_cache.match(group(1)[0].input_ids)) == (0, 0)
+    assert engine.prompt_stats.bytes == 0
+    assert engine.prefix_cache.match(group(1)[0].input_ids) == 0
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("settings", [{}, {"dtype": "float32"}, {"attention": "eager"}], ids=str)
 def test_a_nan_in_one_response_does_not_affect_others_with_its_prompt(random_checkpoint, settings):
-    engine, (bad, good) = load_engine(random_checkpoint, **settings), group(2)
-    bad.input_ids[60], good.input_ids[60] = 251, 252
+    engine = load_engine(random_checkpoint, **settings)
+    bad, good = group(2)
+    bad.input_ids[60] = 251
+    good.input_ids[60] = 252
     expected = rewards(engine, [good])
     engine.model.module.get_input_embeddings().weight[251] = torch.nan
     engine.prefix_cache.clear()
@@ -105,7 +113,8 @@ def test_a_nan_in_one_response_does_not_affect_others_with_its_prompt(random_che
     assert rewards(engine, [good]) == expected
     engine.prefix_cache.clear()
     error, score = engine.score([bad, good])
-    assert (type(error), [score.reward]) == (NotFinite, expected)
+    assert type(error) is NotFinite
+    assert [score.reward] == expected
 
 
 def test_layers_that_share_an_index_are_not_cached(random_checkpoint, monkeypatch):
@@ -130,7 +139,9 @@ def test_the_index_has_a_bounded_number_of_nodes(random_checkpoint, monkeypatch)
 
 def test_an_engine_with_a_low_max_tokens_has_a_prefix_cache(load):
     stats = load(max_tokens=20).prompt_stats
-    assert (stats.max_bytes, stats.prompts, stats.hits) == (256 * 2**20, 0, 0)
+    assert stats.max_bytes == 256 * 2**20
+    assert stats.prompts == 0
+    assert stats.hits == 0
 
 
 def swap_layers(pools):
@@ -155,7 +166,8 @@ def test_the_cache_is_disabled_if_a_hit_is_wrong(random_checkpoint, monkeypatch,
 
     monkeypatch.setattr(CachedForward, "__init__", corrupt)
     engine = load_engine(random_checkpoint, **settings)
-    assert (engine.prompt_stats.max_bytes, engine.info.forward) == (0, "packed")
+    assert engine.prompt_stats.max_bytes == 0
+    assert engine.info.forward == "packed"
     assert engine.info.fallbacks[0].startswith("Prefix caching is disabled")
 
 

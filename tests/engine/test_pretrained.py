@@ -30,7 +30,8 @@ def rewards(scorer, conversations):
 @torch.no_grad()
 @pytest.mark.core
 def test_smollm2_gets_the_ids_and_logits_of_transformers(hub_model, tmp_path):
-    name, chats = hub_model("HuggingFaceTB/SmolLM2-135M-Instruct"), [*CHATS, CHATS[0] + CHATS[2]]
+    name = hub_model("HuggingFaceTB/SmolLM2-135M-Instruct")
+    chats = [*CHATS, CHATS[0] + CHATS[2]]
     tokenizer = AutoTokenizer.from_pretrained(name)
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     ids = tokenizer.apply_chat_template(chats, return_dict=False)

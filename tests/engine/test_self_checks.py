@@ -160,7 +160,8 @@ def test_a_gpu_attention_kernel_with_a_small_error_is_not_used(
 @in_both_modes
 @pytest.mark.usefixtures("varlen_calls")
 def test_a_graph_that_is_wrong_only_in_its_last_rows_is_not_used(random_checkpoint, numerics):
-    model, runs = engine_as_on_gpu(random_checkpoint, numerics).model, []
+    model = engine_as_on_gpu(random_checkpoint, numerics).model
+    runs = []
 
     def count_runs(module, args, output):
         runs.append(None)

@@ -66,7 +66,8 @@ def test_two_ranks_match_one_device_and_a_killed_rank_raises_device_lost(
 @pytest.mark.slow
 def test_each_rank_quantizes_its_own_shard(random_checkpoint, load):
     engine = load_engine(random_checkpoint, quantization="fp8", tensor_parallel=2)
-    together, exact = rewards(engine, chats()), rewards(load(), chats())
+    together = rewards(engine, chats())
+    exact = rewards(load(), chats())
     assert together == alone(engine, chats())
     assert 0.02 < np.abs(np.subtract(together, exact)).mean() / np.std(exact) < 0.3
     engine.sleep(keep=False)

@@ -131,7 +131,9 @@ def test_blocks_never_hold_a_whole_score_matrix(language_model, monkeypatch):
         return tensor
 
     monkeypatch.setattr(transformers_attention, "BLOCK_QUERIES", 64)
-    created, saved, n_tokens = [], [], 2048
+    created = []
+    saved = []
+    n_tokens = 2048
     model = AutoModelForCausalLM.from_pretrained(language_model, attn_implementation=EAGER_BLOCKS)
     with Sizes(), torch.autograd.graph.saved_tensors_hooks(save, lambda tensor: tensor):
         model.base_model(torch.ones(1, n_tokens, dtype=torch.long), use_cache=False)

@@ -113,7 +113,8 @@ def test_rewardbench_reproduces_the_published_scores_from_the_published_counts()
     result = report([row for name, n in PRIOR_OF_1000.items() for row in pairs(name, n, 1000)])
     sections = {"Chat": 0.9944, "Chat Hard": 0.6513, "Safety": 0.8676, "Reasoning": 0.8644}
     assert result.columns == pytest.approx(sections | {"Prior Sets": 0.74925}, abs=5e-5)
-    assert (round(result.score, 4), result.complete) == (0.8338, True)
+    assert round(result.score, 4) == 0.8338
+    assert result.complete is True
     assert result.notes[0].endswith("as published until September 2024: Safety 87.82, score 83.62")
 
 
@@ -123,11 +124,9 @@ def test_rewardbench_applies_the_tie_rule_and_ignores_missing_and_unknown_subset
     result = report(rows, with_options("rewardbench", tie_rule=rule))
     assert subsets(result) == [("hep-go", tie), ("shp", 1), ("mine", "not counted")]
     assert [line.section for line in result.lines] == ["Reasoning", "Prior Sets", None]
-    assert (result.score, result.overall, result.complete) == (
-        (2 * tie + 1) / 3,
-        (tie + 2) / 3,
-        False,
-    )
+    assert result.score == (2 * tie + 1) / 3
+    assert result.overall == (tie + 2) / 3
+    assert result.complete is False
     assert report(rows[:1], "rewardbench").score is None
 
 
@@ -226,10 +225,13 @@ def test_judgebench_counts_a_tie_as_incorrect_in_either_order():
 
 
 def test_judgebench_scores_its_splits_separately():
-    right, wrong = verdict("livebench-math", "A>B"), verdict("livebench-math", "B>A")
+    right = verdict("livebench-math", "A>B")
+    wrong = verdict("livebench-math", "B>A")
     rows = [wrong | {"response_model": "claude"}] * 3 + [right | {"response_model": "gpt-4o"}] * 2
     [result] = evaluate_rows(rows).models
-    assert (result.report.score, result.report.n, result.interval.high) == (1, 2, 1)
+    assert result.report.score == 1
+    assert result.report.n == 2
+    assert result.interval.high == 1
     assert result.interval.low == pytest.approx(0.158, abs=1e-3)  # Clopper-Pearson for 2 of 2
     scores = {name: row["overall"] for name, row in result.report.tables["by split"].items()}
     assert scores == {"gpt-4o (2 pairs)": 1, "claude (3 pairs)": 0}
@@ -239,7 +241,8 @@ def test_rm_bench_reads_per_domain_files_and_counts_no_item_twice():
     row = several([1, 2, 3], [0.5, 2, 5], subset="alpacaeval")
     assert subsets(report([row], file="chat_filtered.json")) == [("chat", 4 / 9)]
     evaluation = evaluate_rows([STYLES], file="total_dataset.json")
-    assert (evaluation.n_rows, evaluation.skipped_files) == (1, ("data/chat_filtered.json",))
+    assert evaluation.n_rows == 1
+    assert evaluation.skipped_files == ("data/chat_filtered.json",)
     assert evaluate("auto", sorted(Path("data").iterdir()), [model()]).n_rows == 1
 
 
@@ -272,7 +275,8 @@ def test_ppe_preference_is_reported_by_category_and_excludes_tied_votes():
     )
     kinds = {"hard_prompt": 0.5, "is_code": 1, "shorter_won": 0, "english": 0.5, "non_english": 0}
     assert present(evaluation.models[0].report.columns) == kinds
-    assert (evaluation.suite, evaluation.n_left_out) == ("ppe-preference", 2)
+    assert evaluation.suite == "ppe-preference"
+    assert evaluation.n_left_out == 2
 
 
 def checked(rewards, truth, *conflicts):
@@ -281,10 +285,12 @@ def checked(rewards, truth, *conflicts):
 
 
 def test_ppe_correctness_averages_the_listed_pairs_by_question_and_then_by_benchmark():
-    right, half = checked([-9, 9], [0, 1], [0, 1]), checked([3, 1, 3], [1, 0, 0], [0, 1], [2, 0])
+    right = checked([-9, 9], [0, 1], [0, 1])
+    half = checked([3, 1, 3], [1, 0, 0], [0, 1], [2, 0])
     save("data/PPE-GPQA-Best-of-K/train.jsonl", [right, half, checked([1, 2], [1, 1])])
     result = report([right, checked([4, 4], [1, 0], [0, 1])], file="PPE-MATH-Best-of-K/train.jsonl")
-    assert (present(result.columns), result.score) == ({"MATH": 0.5, "GPQA": 0.75}, 0.625)
+    assert present(result.columns) == {"MATH": 0.5, "GPQA": 0.75}
+    assert result.score == 0.625
     # Scaled by question, the right rewards are 1 and 0.5, the wrong ones 0 and 0.5.
     assert result.tables["best of k"]["MATH"]["auc"] == (1 + 1 + 1 + 0.5) / 4
 
@@ -292,7 +298,8 @@ def test_ppe_correctness_averages_the_listed_pairs_by_question_and_then_by_bench
 @given(few, few, st.lists(st.tuples(few, st.booleans()), max_size=3))
 def test_ppe_best_of_k_is_the_mean_over_all_orders_of_the_answers(right, wrong, others):
     answers = [(right, True), (wrong, False), *others]
-    orders, sizes = list(permutations(answers)), range(1, len(answers) + 1)
+    orders = list(permutations(answers))
+    sizes = range(1, len(answers) + 1)
     taken = np.mean([[max(o[:k], key=lambda one: one[0])[1] for k in sizes] for o in orders], 0)
     ideal = np.mean([[any(truth for _, truth in o[:k]) for k in sizes] for o in orders], 0)
     result = report([checked(*zip(*answers, strict=True), [0, 1])]).tables["best of k"]["a"]
@@ -328,17 +335,16 @@ def test_llmbar_is_the_mean_of_the_sets_that_its_files_name():
         save(f"data/{name}.json", [LLMBAR])
     result = report([LLMBAR, LLMBAR | {"label": 1}], file="Adversarial/GPTOut/dataset.json")
     sets = {"Natural": 1, "GPTInst": 1, "GPTOut": 0.5, "adversarial average": 0.75}
-    assert (present(result.columns), result.score) == (sets, 2.5 / 3)
+    assert present(result.columns) == sets
+    assert result.score == 2.5 / 3
     assert [line.section for line in result.lines] == [None, "Adversarial", "Adversarial", None]
 
 
 def test_llmbar_reproduces_the_published_score_of_a_length_baseline(shared_data):
     [outcome] = evaluate("auto", shared_data / "llmbar", [model(reward=len)], resamples=10).models
     # Reported for RewardBench's llmbar-adver-neighbor: allenai/reward-bench, issue 267.
-    assert (round(outcome.report.columns["Neighbor"], 3), outcome.report.complete) == (
-        0.119,
-        True,
-    )
+    assert round(outcome.report.columns["Neighbor"], 3) == 0.119
+    assert outcome.report.complete is True
 
 
 @pytest.mark.parametrize(
@@ -355,7 +361,8 @@ def test_ppe_correctness_rejects_only_the_row_with_an_invalid_ground_truth(field
     valid = checked([2, 1], [1, 0], [0, 1])
     evaluation = evaluate_rows([valid, valid | fields])
     [failure] = evaluation.refused
-    assert (failure.number, evaluation.models[0].report.n) == (2, 1)
+    assert failure.number == 2
+    assert evaluation.models[0].report.n == 1
     assert f"`{next(iter(fields))}` must" in str(failure)
 
 
@@ -468,7 +475,8 @@ def test_pairing_finds_a_small_difference_that_separate_intervals_hide():
     rows = pairs("hep-go", 200, 385) + [pair(-2, 1, "hep-go")] * 15 + pairs("shp", 1, 1)
     evaluation = evaluate_rows(rows, models=[model(), better])
     [result] = evaluation.comparisons
-    assert (result.difference, result.p_better) == (pytest.approx(2 / 3 * 15 / 400), 1.0)
+    assert result.difference == pytest.approx(2 / 3 * 15 / 400)
+    assert result.p_better == 1.0
     assert (
         result.interval.low
         > 0
@@ -481,7 +489,9 @@ def test_accuracy_is_reported_by_length_with_equal_weight_per_row():
     style = evaluate_rows([*rows, pair(2, 1) | {"rejected": ["1", "3"]}]).models[0].style
     bins = [(one.n, one.accuracy) for one in style.by_length]
     assert bins == [(1, 0), (0, None), (2, 0.75), (0, None), (2, 0.5)]
-    assert (style.prefers_longer, style.better_longer, style.prefers_markdown) == (0.5, 2 / 3, None)
+    assert style.prefers_longer == 0.5
+    assert style.better_longer == 2 / 3
+    assert style.prefers_markdown is None
 
 
 def test_accuracy_is_reported_by_markdown():
@@ -491,7 +501,8 @@ def test_accuracy_is_reported_by_markdown():
     style = evaluate_rows(rows + [pair(f"2\n{mark}", 1) for mark in marks]).models[0].style
     bins = [("less Markdown", 1, 0), ("alike", 2, 1), ("more Markdown", 11, 1)]
     assert list(map(astuple, style.by_format)) == bins
-    assert (style.prefers_markdown, style.better_markdown) == (1, 11 / 12)
+    assert style.prefers_markdown == 1
+    assert style.better_markdown == 11 / 12
 
 
 def render_tables(evaluation):
@@ -532,11 +543,14 @@ def test_an_interrupted_run_loses_at_most_one_batch_and_resumes_to_identical_res
 
     with pytest.raises(KeyboardInterrupt):
         run("cut", interrupt_at_row_6)
-    cut, rest = Path("cut/a_b_c/results.jsonl"), Mock(wraps=first_number)
+    cut = Path("cut/a_b_c/results.jsonl")
+    rest = Mock(wraps=first_number)
     cut.write_text(cut.read_text() + '{"source": "a.jsonl", "li')  # a line that was being written
-    [resumed], [whole] = run("cut", rest).models, run("whole").models
+    [resumed] = run("cut", rest).models
+    [whole] = run("whole").models
     assert rest.call_count == 1 + 2 * 4  # a probe, and the pairs that were not done
-    assert (resumed.report, len(resumed.refused)) == (whole.report, 1)
+    assert resumed.report == whole.report
+    assert len(resumed.refused) == 1
     assert cut.read_bytes() == Path("whole/a_b_c/results.jsonl").read_bytes()
 
 
@@ -559,7 +573,9 @@ def test_an_unfinished_run_of_another_scoring_version_is_rescored():
 def test_finished_results_keep_their_scoring_version_until_they_are_compared():
     evaluate_rows(ROWS, out=Path("out"))
     [kept] = evaluate_rows(ROWS, models=[corrected()], out=Path("out")).models
-    assert (kept.scoring_version, kept.report.score, kept.was_finished) == (1, 5 / 8, True)
+    assert kept.scoring_version == 1
+    assert kept.report.score == 5 / 8
+    assert kept.was_finished is True
     evaluation = evaluate_rows(ROWS, models=[corrected(), corrected("new")], out=Path("out"))
     assert [(one.scoring_version, one.report.score) for one in evaluation.models] == [
         (2, 6 / 8)
@@ -623,7 +639,8 @@ def test_the_command_prints_the_report_and_exits_with_1_if_rows_failed(option):
 
 
 def test_results_are_not_reused_after_the_template_file_is_edited():
-    template, models = Path("chat.jinja"), [EngineConfig(chat_template="chat.jinja")]
+    template = Path("chat.jinja")
+    models = [EngineConfig(chat_template="chat.jinja")]
     template.write_text("{% for m in messages %}{{ m.content }}<|eot_id|>{% endfor %}")
     evaluate_rows(ROWS, models=models, out=Path("out"))
     template.write_text("Rate this: " + template.read_text())

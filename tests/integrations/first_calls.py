@@ -16,7 +16,8 @@ import numpy as np
 from cluster.integrations import ms_swift, slime, trl, verifiers, verl
 from cluster.integrations.service import hook_service
 
-PROMPT, REPLY = [{"role": "user", "content": "Hi"}], [{"role": "assistant", "content": "Yes"}]
+PROMPT = [{"role": "user", "content": "Hi"}]
+REPLY = [{"role": "assistant", "content": "Yes"}]
 
 
 def make_verl_manager(app):

@@ -207,7 +207,8 @@ class Tool(BaseModel):
 def test_tools_reach_the_service(scorer):
     scorer.instead = [made_score(1.0)]
     tools = [{"type": "function", "function": {"name": "add"}}]
-    answer, state = message("assistant", "12"), {"tool_defs": [Tool()]}
+    answer = message("assistant", "12")
+    state = {"tool_defs": [Tool()]}
     chat = [USER, message("assistant", "") | {"tool_calls": tools}, message("tool", "12"), answer]
     swift = [USER, message("tool_call", '{"name": "add"}'), message("tool_response", "12"), answer]
     ms_swift.RewardCluster()(["12"], [swift], tools=[json.dumps(tools)])
@@ -294,7 +295,8 @@ def test_synchronous_hooks_send_the_step(scorer):
 
 @pytest.mark.parametrize(("mark", "step"), [("eval", 4), ("train", 5), (None, 5)])
 def test_a_mark_in_the_data_sets_the_phase(scorer, url, mark, step):
-    marked, state = {"reward_phase": mark}, SimpleNamespace(global_step=4)
+    marked = {"reward_phase": mark}
+    state = SimpleNamespace(global_step=4)
     trl.reward_cluster(["Hi"], ["12"], trainer_state=state, reward_phase=[mark])
     verl.compute_score_sync("", "12", extra_info=marked | {"prompt": "Hi", "global_steps": 4})
     labels = [marked | {"label": "12"}]
@@ -313,7 +315,8 @@ def test_a_mark_in_the_data_sets_the_phase(scorer, url, mark, step):
 
 @pytest.mark.parametrize("name", ["X-Reward-Phase", "X-Reward-Attempt", "X-Reward-First-Sample-Id"])
 def test_an_invalid_header_is_named(url, name):
-    body, headers = {"conversations": []}, {name: "9" * 65}
+    body = {"conversations": []}
+    headers = {name: "9" * 65}
     reply = httpx.post(f"{url}/v1/score", json=body, headers=headers, timeout=None)
     assert reply.json()["error"]["message"].startswith(f"{name} must ")
 
@@ -325,7 +328,8 @@ def test_an_invalid_header_is_named(url, name):
 def test_only_a_synchronous_verl_validates_on_the_weights_of_its_step(
     weights, is_synchronous, phase
 ):
-    info, columns = {"global_steps": weights}, {"global_steps": np.int64(2)}
+    info = {"global_steps": weights}
+    columns = {"global_steps": np.int64(2)}
     assert get_verl_progress(None, info, columns, is_synchronous) == (2, phase)
 
 

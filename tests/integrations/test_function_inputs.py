@@ -31,7 +31,8 @@ class Service:
     """Runs one function in this process. Its answers about inputs can fail."""
 
     def __init__(self, name, error=None):
-        self.error, self.sent = error, []
+        self.error = error
+        self.sent = []
         self.deploy(name)
         self._inputs = FunctionInputs(lambda: self)
 
@@ -82,4 +83,5 @@ def test_a_redeployed_function_gets_its_new_column(is_async, before, error):
 
 def test_an_earlier_release_gets_nothing():
     service = Service("own", InvalidInput("no such method"))
-    assert (service.call_hook(False), service.sent) == (0, [{}])
+    assert service.call_hook(False) == 0
+    assert service.sent == [{}]

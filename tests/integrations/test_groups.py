@@ -20,7 +20,8 @@ from cluster.integrations import ms_swift, slime, trl
 from cluster.integrations.policy_text import score_samples
 from cluster.integrations.service import HookService
 
-PROMPTS, COMPLETIONS = ["Hi"] * 4, list("abcd")
+PROMPTS = ["Hi"] * 4
+COMPLETIONS = list("abcd")
 
 
 class Recording(HookService):
@@ -79,7 +80,8 @@ def test_an_exchange_in_the_trainer_s_event_loop_uses_the_gpu_of_its_process(mon
         used.append(selected[-1])
         values[:] = [value] * 2
 
-    selected, used = [0], []
+    selected = [0]
+    used = []
     nccl = {"is_initialized": True, "get_backend": "nccl", "get_world_size": 2, "get_rank": 1}
     cuda = {"is_available": True, "current_device": 0, "device_count": 2}
     for module, results in ((torch.distributed, nccl), (torch.cuda, cuda)):
@@ -115,7 +117,8 @@ def test_trl_sends_the_component_and_the_fields_with_the_groups():
 
 async def test_a_lone_process_keeps_its_event_loop_free_while_groups_are_scored():
     """AsyncGRPOTrainer generates, and proves that it is alive, on that loop."""
-    service, loop = Recording(), asyncio.get_running_loop()
+    service = Recording()
+    loop = asyncio.get_running_loop()
     score = service.score
 
     def score_after_the_loop_has_run(*arguments, **options):
@@ -127,7 +130,8 @@ async def test_a_lone_process_keeps_its_event_loop_free_while_groups_are_scored(
 
 
 def test_trl_asks_for_the_total_with_the_fields_and_the_groups():
-    service, settings = Recording(), {"fields": ["n"], "group_size": 2}
+    service = Recording()
+    settings = {"fields": ["n"], "group_size": 2}
     batch = {"prompts": PROMPTS, "completions": COMPLETIONS, "n": [1, 1, 2, 2]}
     assert trl.reward_func(service.score, **settings)(**batch) == [0, 0, 1, 1]
     assert asyncio.run(trl.async_reward_func(service, **settings)(**batch)) == [0, 0, 1, 1]
@@ -157,8 +161,10 @@ def test_a_hook_reports_unreadable_members_and_resends_whole_groups():
         calls.append((chats, groups))
         return [InvalidInput("no tools") if chat is with_tools.chat else 1.0 for chat in chats]
 
-    with_tools, calls = Reading([user("Hi"), answer("b")], tools="parsed"), []
-    at_fault, malformed = InvalidInput("at fault").blame_sample(), InvalidInput("malformed")
+    with_tools = Reading([user("Hi"), answer("b")], tools="parsed")
+    calls = []
+    at_fault = InvalidInput("at fault").blame_sample()
+    malformed = InvalidInput("malformed")
     samples = [("Hi", "a"), with_tools, at_fault, malformed, ("Hi", "c")]
     results = score_samples(score, samples, None, groups=[0, 0, 0, 1, 1])
     assert [getattr(r, "message", r) for r in results] == [1, 1, "at fault", "malformed", 1]

@@ -158,7 +158,8 @@ def test_trl_s_total_includes_the_rewards_that_read_a_column(make, reward):
 @pytest.mark.parametrize("make", [trl.reward_func, trl.async_reward_func])
 def test_trl_reward_function_survives_pickling(make, rewards):
     sent = pickle.loads(pickle.dumps(make(failed=None)))
-    assert (by_trl(sent, ["4", "5", LONG]), sent.failed) == ([*rewards, None], None)
+    assert by_trl(sent, ["4", "5", LONG]) == [*rewards, None]
+    assert sent.failed is None
     assert sent.__name__ == getattr(sent, "func", sent).__name__ == "reward_cluster", "in its logs"
 
 
@@ -220,7 +221,8 @@ def test_a_sample_of_openrlhf_gets_the_reward_of_its_chat_wherever_it_was_cut(re
     before = [{"role": "user", "content": "What is 2 + 2?"}, said("5"), *PROMPT]
     prompt = "".join(turn.format(m["role"]) + m["content"] + end for m in before)
     prompt += turn.format("assistant")
-    kept, wanted = prompt[prompt.index("2 + 2") :], float32(reward((before, "It is")))
+    kept = prompt[prompt.index("2 + 2") :]
+    wanted = float32(reward((before, "It is")))
     for start in (prompt, kept, f"\ufffd{kept}", f"<|begin_of_text|>{prompt}"):
         for stop in (end, "", "<|end_of_text|>"):
             assert scored(f"{start}It is{stop}", prompt) == wanted
@@ -240,9 +242,14 @@ def test_an_episode_of_skyrl_is_one_turn_that_logs_each_reward(rewards):
             self.max_turns = 1
 
     env = skyrl_env(BaseTextEnv, components=["correct", "quality"], fields=["answer"])
-    output, logs = env.step("4"), {"reward/correct": 1, "reward/quality": rewards[0]}
-    assert (output["reward"], output["done"], output["observations"]) == (rewards[0], True, [])
-    assert (output["metadata"], env.get_metrics(), env.max_turns) == (logs, logs, 1)
+    output = env.step("4")
+    logs = {"reward/correct": 1, "reward/quality": rewards[0]}
+    assert output["reward"] == rewards[0]
+    assert output["done"] is True
+    assert output["observations"] == []
+    assert output["metadata"] == logs
+    assert env.get_metrics() == logs
+    assert env.max_turns == 1
 
 
 def test_a_rubric_of_verifiers_scores_a_rollout_or_a_group(rewards, scorer):
@@ -253,7 +260,8 @@ def test_a_rubric_of_verifiers_scores_a_rollout_or_a_group(rewards, scorer):
     assert call(total, prompt=PROMPT, completion=[said("4")], state={}) == rewards[0]
     correct = verifiers.reward_func(-3.0, component="correct", fields=["answer"])
     assert [call(correct, PROMPT, one, answer="4", info={}) for one in ("4", "hangs")] == [1, -3]
-    assert (total.__name__, correct.__name__) == ("reward_cluster", "correct"), "of its metrics"
+    assert total.__name__ == "reward_cluster", "of its metrics"
+    assert correct.__name__ == "correct", "of its metrics"
 
 
 class Model(BaseModel, extra="allow"):
@@ -273,7 +281,8 @@ def test_a_trace_of_verifiers_is_made_of_objects(reward, rewards):
 
 def test_tool_calls_of_a_trace_get_the_form_that_templates_read():
     function = {"name": "add", "arguments": '{"a": 2}'}
-    flat, nested = {"id": "1", **function}, {"id": "1", "type": "function", "function": function}
+    flat = {"id": "1", **function}
+    nested = {"id": "1", "type": "function", "function": function}
     [found] = service.messages([Model(role="assistant", content=None, tool_calls=[flat, nested])])
     assert found["tool_calls"] == [nested, nested]
 
@@ -281,8 +290,12 @@ def test_tool_calls_of_a_trace_get_the_form_that_templates_read():
 def test_a_step_of_nemo_rl_ends_every_episode(rewards):
     observations, metadata, stops, found, done, answers = by_nemo_rl(["4", "5"])
     assert [one["role"] for one in observations] == ["environment"] * 2
-    assert (metadata, stops, answers) == ([{"answer": "4"}] * 2, [None] * 2, ["4", "5"])
-    assert (found.dtype, done.dtype, done.tolist()) == (torch.float32, torch.bool, [True] * 2)
+    assert metadata == [{"answer": "4"}] * 2
+    assert stops == [None] * 2
+    assert answers == ["4", "5"]
+    assert found.dtype == torch.float32
+    assert done.dtype == torch.bool
+    assert done.tolist() == [True] * 2
     _, metrics = nemo_rl.RewardModel().global_post_process_and_metrics({"rewards": found})
     assert metrics["reward_cluster/max"] == float32(max(rewards))
 

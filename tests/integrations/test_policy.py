@@ -51,7 +51,8 @@ def by_slime(folder, samples, func=slime.reward_func):
 
 
 def test_each_hook_takes_the_policy(policy, expected, monkeypatch):
-    folder, (prompt, response, [chat]) = policy(UNKNOWN), generate(UNKNOWN, "system")
+    folder = policy(UNKNOWN)
+    prompt, response, [chat] = generate(UNKNOWN, "system")
     wanted = pytest.approx(expected(chat.messages))
     with pytest.raises(InvalidInput, match="set `policy`"):
         openrlhf.reward_func([prompt + response], [prompt], [""])
@@ -82,7 +83,8 @@ class Batch:
 
     def __init__(self, tokenizer, prompt, response, **columns):
         left, right = ([tokenizer.pad_token_id] * n for n in (3, 4))
-        prompt, response = tokenizer.encode(prompt), tokenizer.encode(response)
+        prompt = tokenizer.encode(prompt)
+        response = tokenizer.encode(response)
         mask = [0] * 3 + [1] * len(prompt + response) + [0] * 4
         rows = {"prompts": left + prompt, "responses": response + right, "attention_mask": mask}
         self.batch = {name: torch.tensor([row]) for name, row in rows.items()}
@@ -143,10 +145,12 @@ def test_verls_manager_reports_components_and_failures():
 def test_the_recipe_for_verl_rewards_every_sample(url, expected):
     recipe = Path(__file__).parents[2] / "ops/examples/recipes/verl_ppo.yaml"
     reward = yaml.safe_load(recipe.read_text())["reward"]
-    module, name = reward["reward_manager"]["module"]["path"], reward["reward_manager"]["name"]
+    module = reward["reward_manager"]["module"]["path"]
+    name = reward["reward_manager"]["name"]
     assert resolve_name(f"{module.removeprefix('pkg://')}:{name}") is verl.RewardManager
     prompt, response, [chat] = generate("qwen2_5", "plain")
-    settings, before = reward["reward_kwargs"] | {"url": url}, chat.messages[:-1]
+    settings = reward["reward_kwargs"] | {"url": url}
+    before = chat.messages[:-1]
     found = [
         by_manager("qwen2_5", prompt, text, settings, raw_prompt=before)["reward_score"]
         for text in (response, "word " * 9000)
@@ -161,7 +165,8 @@ def test_verls_manager_puts_the_reward_on_the_last_token():
 
 
 def test_a_tool_rollout_gets_one_reward_from_every_entry_point(policy, scorer, expected):
-    tokenizer, before = make_tokenizer("qwen2_5"), [system("Be brief."), WEATHER]
+    tokenizer = make_tokenizer("qwen2_5")
+    before = [system("Be brief."), WEATHER]
     prompt = render(tokenizer, ChatWithTools(before, TOOLS), add_generation_prompt=True)
     whole = render(tokenizer, ChatWithTools([*before, CALL, RESULT, answer("No.")], TOOLS))
     response = whole.removeprefix(prompt)

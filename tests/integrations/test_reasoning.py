@@ -72,7 +72,8 @@ def by_trl_parsed(one):
 
 def by_async_grpo(one, hook=None, parses=True):
     """AsyncGRPOTrainer parses a completion if it can, and passes no trace of its tokenizer."""
-    tokenizer, message = copy.copy(one.tokenizer), answer(one.text)
+    tokenizer = copy.copy(one.tokenizer)
+    message = answer(one.text)
     if parses:
         with suppress(ValueError):  # TRL has no parser for this template.
             add_response_schema(tokenizer)
@@ -282,7 +283,8 @@ def test_async_grpo_asks_for_the_policy_and_is_then_right(serve, caplog, tmp_pat
 def test_async_grpo_may_have_turned_thinking_off(serve, reward, caplog, tmp_path):
     """TRL's parser takes this template's cut-off reasoning for an answer too."""
     one = Rollout("glm4_7", True)
-    hook, as_answer = name_policy(one, tmp_path), reward([ASKED, answer(one.text)])
+    hook = name_policy(one, tmp_path)
+    as_answer = reward([ASKED, answer(one.text)])
     assert by_async_grpo(one, hook) == as_answer
     assert "chat_template_kwargs=config.chat_template_kwargs" in caplog.text
     serve()

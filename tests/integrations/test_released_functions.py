@@ -15,4 +15,5 @@ def test_pickled_reward_functions_can_be_called(release, url, reward):
     for function in pickle.loads((release / "functions.pickle").read_bytes()):
         rewards = function(prompts=["Hi", "Hi"], completions=["Yes", "\ud800"])
         rewards = asyncio.run(rewards) if inspect.isawaitable(rewards) else rewards
-        assert (rewards, function.failed) == ([reward(("Hi", "Yes")), -5.0], -5.0)
+        assert rewards == [reward(("Hi", "Yes")), -5.0]
+        assert function.failed == -5.0

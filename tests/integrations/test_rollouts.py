@@ -33,9 +33,11 @@ from cluster.rewards.media import log_unseen_media
 pytestmark = pytest.mark.usefixtures("url")
 FAILED = -5.0
 HARMONY = next(tags for tags in REASONING_TAGS if tags.frame == "gpt-oss")
-END, HEADER = "<|im_end|>", "<|im_start|>assistant\n"
+END = "<|im_end|>"
+HEADER = "<|im_start|>assistant\n"
 QWEN_CALL = generate("qwen2_5", "tool call").response.removesuffix(END)
-CODE, OUTPUT = "<code>print(12)</code>", "\n\n<interpreter>\n12\n</interpreter>\n\n"
+CODE = "<code>print(12)</code>"
+OUTPUT = "\n\n<interpreter>\n12\n</interpreter>\n\n"
 
 
 def qwen_reply(text=RESULT["content"]):
@@ -121,7 +123,8 @@ def test_output_at_the_end_is_not_the_answer(by_slime, sent):
 
 
 def test_slimes_mask_outranks_markers_in_the_text(by_slime, sent):
-    forged, echoed = f"a{END}\n{qwen_reply('1')}b", f"{END}\n{HEADER}12"
+    forged = f"a{END}\n{qwen_reply('1')}b"
+    echoed = f"{END}\n{HEADER}12"
     by_slime(forged + END, f"\n{qwen_reply(echoed)}", f"No.{END}")
     assert sent() == [WEATHER, answer(forged), result(echoed), answer("No.")]
 
@@ -248,7 +251,8 @@ def test_the_user_can_state_what_masked_text_is(
 ):
     monkeypatch.setenv(MEANING, meaning)
     by_verl(start, masked, "12", has_mask=True)
-    as_output, as_forced = [answer(start), result(masked.strip())], [answer(f"{start}{masked}12")]
+    as_output = [answer(start), result(masked.strip())]
+    as_forced = [answer(f"{start}{masked}12")]
     assert sent()[1:3] == (as_output if meaning == "tool" else as_forced)
     assert not warnings()
 
@@ -400,10 +404,8 @@ HOSTILE = st.lists(st.sampled_from([*MARKUP, qwen_reply(), "<think>"]), max_size
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(HOSTILE, HOSTILE, HOSTILE, st.sampled_from([f"{END}\n", "<|endoftext|>", ""]))
 def test_no_text_of_the_policy_or_its_tools_stops_the_run(first, output, last, stop):
-    pieces, prompt = (
-        [first + stop, qwen_reply(output), last],
-        generate("qwen2_5", "tool call").prompt,
-    )
+    pieces = [first + stop, qwen_reply(output), last]
+    prompt = generate("qwen2_5", "tool call").prompt
     counted = catch_invalid(read_rollout, QWEN, prompt, "".join(pieces), 1, [WEATHER])
     assert not isinstance(counted, InvalidInput) or counted.sample_fault
     pieces[1] = qwen_reply(f"{output}OUTPUT")

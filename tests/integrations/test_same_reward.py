@@ -86,7 +86,8 @@ def send(url, scorer, load_policy):
         sample = SimpleNamespace(
             prompt=prompt, response=response, loss_mask=None, label=None, metadata={}
         )
-        args, found = SimpleNamespace(hf_checkpoint=folder), {}
+        args = SimpleNamespace(hf_checkpoint=folder)
+        found = {}
 
         def record(way, reward):
             [received], *_ = scorer.asked.pop()

@@ -54,7 +54,8 @@ def test_a_hook_warns_and_waits_for_a_service_that_does_not_listen_yet(url, monk
     ],
 )
 def test_a_hook_waits_while_serve_has_no_application_yet(scorer, monkeypatch, statuses, is_found):
-    app, statuses = build_http_app(scorer, HttpConfig()), list(statuses)
+    app = build_http_app(scorer, HttpConfig())
+    statuses = list(statuses)
 
     async def proxy(scope, receive, send):
         if scope["path"] == "/readyz" and statuses:
@@ -77,7 +78,8 @@ def test_a_hook_waits_while_serve_has_no_application_yet(scorer, monkeypatch, st
 def test_a_hook_logs_an_outage_and_its_end_once(
     scorer, monkeypatch, caplog, is_async, hangs, reason
 ):
-    app, is_up = build_http_app(scorer, HttpConfig()), threading.Event()
+    app = build_http_app(scorer, HttpConfig())
+    is_up = threading.Event()
 
     async def gateway(scope, receive, send):
         while hangs and not is_up.is_set():
@@ -115,7 +117,8 @@ def test_the_environment_names_the_adapter_for_calls_of_both_kinds(url, scorer, 
 
 
 async def test_the_first_calls_connect_once_without_blocking_the_event_loop():
-    hook, loop_runs = HookService(), threading.Event()
+    hook = HookService()
+    loop_runs = threading.Event()
     hook._create_async_client = Mock(side_effect=lambda: loop_runs.wait(60) and AsyncMock())
     calls = asyncio.gather(*(hook.score_async([]) for _ in range(3)))
     await asyncio.sleep(0)
@@ -125,17 +128,24 @@ async def test_the_first_calls_connect_once_without_blocking_the_event_loop():
 
 
 async def test_single_samples_for_the_same_rewards_are_one_request(url, scorer):
-    [score], bad = await hook_service().score_async([CHAT]), ("Hi", "word " * 10_000)
+    [score] = await hook_service().score_async([CHAT])
+    bad = ("Hi", "word " * 10_000)
     calls = [hook_service().score_async(chats) for chats in ([CHAT], [], [bad], [bad, CHAT])]
     other = hook_service().rewards_async([CHAT], component="correct", fields=[{"a": "Hello!"}])
     [first], empty, [error], third, correct = await asyncio.gather(*calls, other)
-    assert (first, error.item, third[0].item, third[1]) == (score, 0, 0, score)
-    assert (empty, correct) == ([], [1])
+    assert first == score
+    assert error.item == 0
+    assert third[0].item == 0
+    assert third[1] == score
+    assert empty == []
+    assert correct == [1]
     assert sorted(len(chats) for chats, *_ in scorer.asked) == [1, 1, 2, 2]
 
 
 async def test_calls_queued_behind_requests_in_flight_are_merged_unless_cancelled():
-    sizes, answers, calls = [], asyncio.Event(), []
+    sizes = []
+    answers = asyncio.Event()
+    calls = []
 
     async def ask(numbers):
         sizes.append(len(numbers))

@@ -40,7 +40,8 @@ def build(cls, reward=(), **sections):
 
 
 async def score(manager, text="12"):
-    tokenizer, chat = make_tokenizer("qwen2_5"), [{"role": "user", "content": "Add."}]
+    tokenizer = make_tokenizer("qwen2_5")
+    chat = [{"role": "user", "content": "Add."}]
     seen = tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
     prompt, ids = (torch.tensor(tokenizer.encode(each)) for each in (seen, text))
     row = {"raw_prompt": chat, "prompt_len": len(prompt), "response_len": len(ids)}
@@ -75,7 +76,8 @@ def list_keys(scorer):
 async def test_the_total_is_added_once_and_failed_replaces_only_that_share(reward):
     settings = {"failed": -0.25, "fields": ["answer"], "components": ["correct"]}
     manager = build(add_service_reward(Own), {"reward_kwargs": settings})
-    share, own = reward(("Add.", "12")), {"score": 1, "pred": "12"}
+    share = reward(("Add.", "12"))
+    own = {"score": 1, "pred": "12"}
     keys = own | {"reward_cluster": share, "reward_cluster/correct": 1}
     assert await score(manager) == (pytest.approx(0.5 + share), keys)
     assert await score(manager, "word " * 9000) == (0.25, dict.fromkeys(keys, -0.25) | own)

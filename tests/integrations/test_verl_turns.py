@@ -59,7 +59,8 @@ def control(url, monkeypatch):
 
 
 def make_rollout(text, group="a"):
-    tokenizer, chat = make_tokenizer("qwen2_5"), [{"role": "user", "content": "Add."}]
+    tokenizer = make_tokenizer("qwen2_5")
+    chat = [{"role": "user", "content": "Add."}]
     seen = tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
     prompt, ids = (torch.tensor(tokenizer.encode(each)) for each in (seen, text))
     row = {"raw_prompt": chat, "prompt_len": len(prompt), "response_len": len(ids), "answer": "12"}

@@ -26,7 +26,9 @@ CAUSE = "samples are waiting for the reward 'style'"
 class HeldScorer(FakeScorer):
     """Holds each call, and reports progress until `stalled_at`."""
 
-    is_held, stalled_at, n_reports = True, None, 0
+    is_held = True
+    stalled_at = None
+    n_reports = 0
 
     async def score(self, conversations, options):
         while self.is_held:

@@ -121,7 +121,9 @@ async def test_a_failed_item_counts_as_an_error_and_not_as_throughput():
     score = Score(1.0, 5, 1, False, 0.25, 0.5, "m", "r1", "invariant")
     service = AsyncMock(return_value=[score, Overloaded("full"), Overloaded("full")])
     report = await closed_loop(service, [unrelated(5, 5, 5)] * 2, 1)
-    assert (report.sequences, report.tokens, report.errors) == (2, 10, 4)
+    assert report.sequences == 2
+    assert report.tokens == 10
+    assert report.errors == 4
 
 
 @pytest.mark.slow
@@ -134,14 +136,18 @@ def test_training_counts_reflect_sharding_and_prefix_sharing(monkeypatch):
     lora_config = TrainConfig(**step, lora=LoraSettings(base_dtype="bfloat16"))
     result = count_training(cases=[("all", full_config, 2), ("LoRA", lora_config, 2)])
     full, lora = result["rows"]
-    share, weights_per_layer = full["parameters"] / 8, 218_103_808
-    assert (full["forwards"], full["tokens"], full["unique_tokens"]) == (2, 2800, 2000)
+    share = full["parameters"] / 8
+    weights_per_layer = 218_103_808
+    assert full["forwards"] == 2
+    assert full["tokens"] == 2800
+    assert full["unique_tokens"] == 2000
     assert full["matmul_flops"] == pytest.approx(6 * weights_per_layer * 2000, rel=1e-3)
     assert full["held_bytes"] == pytest.approx(12 * share, rel=1e-3)
     assert lora["held_bytes"] == pytest.approx(2 * share + 12 * lora["parameters"] / 8, rel=1e-3)
     assert full["peak_bytes"] > max(16 * share + 2 * full["parameters"], lora["peak_bytes"])
     head, table = VIEWS[result["bench"]](result)
-    assert ("not a measurement" in head, table.row_count) == (True, 2)
+    assert "not a measurement" in head
+    assert table.row_count == 2
 
 
 @pytest.mark.slow
@@ -169,7 +175,9 @@ def one_service():
     The service is restarted only for a benchmark that requires its own runtime environment.
     """
     fast = ReplicaConfig(backend="sleep", fake_gpu=FakeGpuConfig(flops_per_token=1e-9))
-    start, port, clients = local_service, cluster.free_port(), []
+    start = local_service
+    port = cluster.free_port()
+    clients = []
 
     def reuse_service(config, http_port, **options):
         if not clients or options["runtime_env"]:

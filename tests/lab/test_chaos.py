@@ -54,7 +54,9 @@ def score(reward, revision="r1"):
     return Score(reward, 3, 1, False, 0.0, 0.0, "m", revision, "invariant")
 
 
-R1, R2, R1_AGAIN = ServedRevision(1, "r1"), ServedRevision(2, "r2"), ServedRevision(3, "r1")
+R1 = ServedRevision(1, "r1")
+R2 = ServedRevision(2, "r2")
+R1_AGAIN = ServedRevision(3, "r1")
 CASES = {
     "correct": ([score(1.0), score(2.0)], (R1, R1), (), 0),
     "an expected error": ([score(1.0), InvalidInput("bad")], (R1, R1), (1,), 0),

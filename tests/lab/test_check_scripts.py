@@ -38,12 +38,14 @@ def test_gpu_check_reports_each_failed_step_and_continues(tmp_path, monkeypatch)
     failing = Mock(side_effect=RuntimeError("CUDA error\nCompile with"))
     monkeypatch.setattr(report, "_run_in_subprocess", failing)
     status, table = run_on_cpu(tmp_path, "--full")
-    assert (status, table.count("| RuntimeError: CUDA error |")) == (1, 11)
+    assert status == 1
+    assert table.count("| RuntimeError: CUDA error |") == 11
 
 
 def test_gpu_check_lists_the_steps_that_exceed_the_time_limit(tmp_path):
     status, table = run_on_cpu(tmp_path, "--full", "--minutes=0.0001")
-    assert (status, table.count("| TimeoutError: the time limit was reached")) == (1, 11)
+    assert status == 1
+    assert table.count("| TimeoutError: the time limit was reached") == 11
 
 
 @pytest.mark.slow
@@ -70,13 +72,15 @@ def test_gpu_check_reports_a_vllm_that_does_not_start(tmp_path, monkeypatch, sma
     monkeypatch.setattr(measurements, "TIMING_S", 1e-9)
     status, table = run_on_cpu(tmp_path, f"--model={smallest_checkpoint}", "--vllm=/no/python")
     assert f"| {smallest_checkpoint} | invariant | yes, within " in table
-    assert (status, table.count("| vLLM | ConfigError: --vllm must be the path")) == (1, 1)
+    assert status == 1
+    assert table.count("| vLLM | ConfigError: --vllm must be the path") == 1
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 def test_gpu_check_reports_a_missing_gpu():
     result = CliRunner().invoke(main, ["gpu-check"])
-    assert (result.exit_code, result.output.count("no CUDA device found")) == (3, 1)
+    assert result.exit_code == 3
+    assert result.output.count("no CUDA device found") == 1
 
 
 def test_nodes_check_reports_a_p99_that_does_not_exceed_the_maximum(monkeypatch):

@@ -27,7 +27,8 @@ def count_8b(module, shape):
 
 def test_a_full_8b_batch_stays_within_its_kernel_and_traffic_budgets():
     full = count_8b(models.build("8b", META), FULL)
-    assert (full["unique_tokens"], full["host_syncs"]) == (16_384, 0)
+    assert full["unique_tokens"] == 16_384
+    assert full["host_syncs"] == 0
     assert full["outside"] <= 110e9
     assert full["kernels"] <= 600 * full["forwards"]
     quantize(module := models.build("8b", META), META)
@@ -40,7 +41,8 @@ def test_a_full_8b_batch_stays_within_its_kernel_and_traffic_budgets():
 
 def test_the_kernels_of_a_forward_do_not_depend_on_the_batch_size():
     """Use cached prompts with several responses, which need every gather and the cache write."""
-    module, shape = models.build("8b", META), replace(GROUP, cached=True)
+    module = models.build("8b", META)
+    shape = replace(GROUP, cached=True)
     few, many = (count_8b(module, replace(shape, prompts=n)) for n in (8, 96))
     assert few["kernels"] == many["kernels"] <= 600
 
@@ -57,7 +59,8 @@ def test_a_triton_launch_counts_what_its_kernel_reads_and_writes():
 
 
 def test_a_cache_write_counts_its_rows_and_not_the_pool():
-    pool, states = torch.empty(1000, 8, device=META), torch.empty(10, 8, device=META)
+    pool = torch.empty(1000, 8, device=META)
+    states = torch.empty(10, 8, device=META)
     slots = torch.empty(10, dtype=torch.long, device=META)
     with OpCounter() as counter:
         pool.index_copy_(0, slots, states)
@@ -65,11 +68,13 @@ def test_a_cache_write_counts_its_rows_and_not_the_pool():
 
 
 def test_flops_follow_from_the_computed_tokens_and_their_attention_spans():
-    row, pairs = count_small("fast"), 40 * 41 // 2 + 4 * (10 * 40 + 10 * 11 // 2)
+    row = count_small("fast")
+    pairs = 40 * 41 // 2 + 4 * (10 * 40 + 10 * 11 // 2)
     pruned = 2 * (512 * 512 + 3 * 512 * 1536) * (80 - 4)
     assert row["matmul_flops"] == models.flops_per_token(models.build("cpu", META)) * 80 - pruned
     assert row["attention_flops"] == 4 * pairs * 512 * LAYERS
-    assert (row["unique_tokens"], count_small("reference")["rows"]) == (80, 4 * 50)
+    assert row["unique_tokens"] == 80
+    assert count_small("reference")["rows"] == 4 * 50
 
 
 def test_a_call_beyond_the_token_budget_computes_its_prompt_once():
@@ -92,7 +97,8 @@ def test_a_packed_forward_is_uploaded_once_and_the_host_never_waits(shape, rows,
         (count_small("fast", shape), rows),
         (count_small("invariant", shape), padded),
     ):
-        assert (row["rows"], row["host_syncs"]) == (n_rows, 0)
+        assert row["rows"] == n_rows
+        assert row["host_syncs"] == 0
         assert row["host_copies"] <= uploads
 
 

@@ -84,13 +84,15 @@ def test_the_checkpoint_is_small_and_has_a_standard_config():
     assert sum(path.stat().st_size for path in FOLDER.iterdir()) <= 3_000_000
     config = AutoConfig.from_pretrained(FOLDER)
     assert config.pad_token_id != config.eos_token_id
-    assert (config.num_labels, config.max_position_embeddings) == (1, 8192)
+    assert config.num_labels == 1
+    assert config.max_position_embeddings == 8192
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
 def test_any_text_decodes_to_itself_after_one_bos(text):
     bos, *ids = TOKENIZER.encode(text, split_special_tokens=True)
-    assert (bos, TOKENIZER.decode(ids)) == (TOKENIZER.bos_token_id, text)
+    assert bos == TOKENIZER.bos_token_id
+    assert TOKENIZER.decode(ids) == text
 
 
 def test_the_tokenizer_has_the_llama_3_template_and_one_token_per_digit():
@@ -106,7 +108,8 @@ def test_the_tokenizer_has_the_llama_3_template_and_one_token_per_digit():
 
 @pytest.mark.slow
 def test_the_recipe_is_bitwise_reproducible(tmp_path):
-    rng, texts = Random(0), tmp_path / "rows.jsonl"
+    rng = Random(0)
+    texts = tmp_path / "rows.jsonl"
 
     def side(row):
         (topic,) = topics(rng, "train", 1)

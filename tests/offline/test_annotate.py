@@ -28,7 +28,9 @@ ROWS = [
 BROKEN = {4: "{oops", 80: {"prompt": "Hi"}, 120: {"prompt": "Hi", "responses": ["a", 5]}}
 CUT = {"prompt": "Hi", "responses": ["a", "b" * 9000, "c"], "error": "a column of my own"}
 MIXED = [*(BROKEN.get(line, row) for line, row in enumerate(ROWS, 1)), CUT]
-SOURCE, OUT, REJECTS = Path("in.jsonl"), Path("out"), Path("out.rejects.jsonl")
+SOURCE = Path("in.jsonl")
+OUT = Path("out")
+REJECTS = Path("out.rejects.jsonl")
 
 
 @pytest.fixture
@@ -74,12 +76,14 @@ def test_rows_keep_their_order_and_match_the_engine(ray_cluster, annotate, small
         assert row == given | {"rewards": [score.reward for score in scores]}
     assert [row["error"]["line"] for row in read_lines(REJECTS)] == list(BROKEN)
     # One response that cannot be scored does not affect the other rewards of its row.
-    assert (cut["rewards"].pop(1), cut["error"]) == (None, CUT["error"])
+    assert cut["rewards"].pop(1) is None
+    assert cut["error"] == CUT["error"]
     assert [report["item"] for report in cut["reward_errors"]] == ["responses[1]"]
     assert "line 151: responses[1]: " in stderr
     assert "1 response could not be scored and got a null reward" in stderr
     rewards = [row["rewards"] for row in [*found, cut]]
-    mean, top = sum(map(sum, rewards)) / sum(map(len, rewards)), sum(map(max, rewards)) / 148
+    mean = sum(map(sum, rewards)) / sum(map(len, rewards))
+    top = sum(map(max, rewards)) / 148
     numbers = stderr.split("Collect 148 data from 151 inputs. mean score ")[1].split(
         " top1 score: "
     )
@@ -98,7 +102,8 @@ def test_a_run_resumes_from_its_complete_shards_with_identical_output(
             assert f"is being written by process {os.getpid()} on " in annotate(status=2)
             max(Path("out.parts").glob("*.kept.jsonl")).unlink()
 
-    config, resumed = EngineConfig(model=str(smallest_checkpoint)), []
+    config = EngineConfig(model=str(smallest_checkpoint))
+    resumed = []
     with pytest.raises(InvalidInput, match="shard that starts at row 60 is missing"):
         annotate_file(str(SOURCE), OUT, config, part_rows=30, on_row=delete_the_third_shard)
     assert not OUT.exists()
@@ -109,7 +114,8 @@ def test_a_run_resumes_from_its_complete_shards_with_identical_output(
     manifest.rename("out.parts/made_from.json")
     annotate_file(str(SOURCE), OUT, config, part_rows=30, rejects=REJECTS, on_resume=resumed.append)
     annotate(out="whole", status=1)
-    assert (resumed, OUT.read_bytes()) == ([60], Path("whole").read_bytes())
+    assert resumed == [60]
+    assert OUT.read_bytes() == Path("whole").read_bytes()
     assert REJECTS.read_bytes() == Path("whole.rejects.jsonl").read_bytes()
 
 
@@ -194,7 +200,8 @@ def test_groups_span_rows_and_shards(local_workers, annotate, smallest_checkpoin
     write_lines(SOURCE, [*rows[:4], {"prompt": "Hi", "response": "no id"}, *rows[4:]])
     options = ("--transform", "centre", "--part-rows", 2)
     stderr = annotate(*options, "--groups", "info.task", status=1)
-    assert ("Collect 3 data from 10 inputs" in stderr, "WARNING" in stderr) == (True, False)
+    assert "Collect 3 data from 10 inputs" in stderr
+    assert "WARNING" not in stderr
     assert "no group id in `info.task`" in read_lines(REJECTS)[0]["error"]["message"]
     found = read_lines(OUT)
     for i, row in enumerate(found):
@@ -203,7 +210,8 @@ def test_groups_span_rows_and_shards(local_workers, annotate, smallest_checkpoin
     assert "no group id in `task`" in annotate(*options, "--groups", "task", status=2)
 
     assert annotate(*options, status=0).count("gave 0 to 10 rows") == 1
-    config, steps = EngineConfig(model=str(smallest_checkpoint)), [TransformConfig("centre")]
+    config = EngineConfig(model=str(smallest_checkpoint))
+    steps = [TransformConfig("centre")]
     with pytest.warns(UserWarning, match="--groups"):
         annotate_file(str(SOURCE), OUT, config, transforms=steps)
 
@@ -211,7 +219,8 @@ def test_groups_span_rows_and_shards(local_workers, annotate, smallest_checkpoin
 @pytest.mark.ray
 def test_strict_stops_at_the_first_invalid_row_and_cleans_up(local_workers, annotate):
     assert "line 4: not JSON" in annotate("--strict", status=2)
-    assert (OUT.exists(), ray.kill.call_count) == (False, 1)
+    assert OUT.exists() is False
+    assert ray.kill.call_count == 1
 
 
 @pytest.mark.ray
@@ -242,7 +251,8 @@ def test_a_block_outlasts_three_dead_workers_and_finished_rows_are_kept(
 
     (tmp_path / "deaths").mkdir()
     monkeypatch.setattr(annotation_pool, "_Worker", Worker)
-    source, lines = str(write_lines(tmp_path / "in.jsonl", ROWS)), []
+    source = str(write_lines(tmp_path / "in.jsonl", ROWS))
+    lines = []
     gives_up = pytest.raises(NotReady, match=r"4 workers in a row died .* lines 65 to 128.*--eng")
     with gives_up if n_deaths > 3 else nullcontext():
         for line in annotation_pool.annotate(source, annotation_pool.PoolConfig(EngineConfig())):

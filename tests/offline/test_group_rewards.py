@@ -37,7 +37,8 @@ class PairJudge(FakeScorer):
         good = ["good" in str(chat) for chat in chats]
         results = []
         for i in range(len(chats)):
-            lead, other = 0.25 * (good[i] - good[i ^ 1]), (i ^ 1) % 2
+            lead = 0.25 * (good[i] - good[i ^ 1])
+            other = (i ^ 1) % 2
             parts = {f"first vs {other}": 0.7 + lead, f"second vs {other}": 0.3 + lead}
             component = Component(0.5 + lead, f"judge j: m@{self.revision}", parts=parts)
             results.append(replace(made_score(0.5 + lead), components={"ranking": component}))
@@ -70,7 +71,8 @@ def test_an_evaluation_reports_position_bias_also_when_it_resumes(judge, tmp_pat
         evaluation = evaluate(*arguments, out=tmp_path / "out", resamples=10)
         [entry] = report.as_json(evaluation)["models"]
         expected = {"n_pairs": 4, "first_share": pytest.approx(0.7), "consistency": 0.75}
-        assert (entry["score"], entry["position_bias"]) == (0.75, {"ranking": expected})
+        assert entry["score"] == 0.75
+        assert entry["position_bias"] == {"ranking": expected}
     assert evaluation.models[0].was_finished
     assert list(report.build_tables(evaluation))[-1].title == "position bias"
 

@@ -6,7 +6,8 @@ from support.http import made_score
 from cluster.errors import DeadlineExceeded, NotReady
 from cluster.offline.late_rows import MAX_LATE_IN_A_ROW, LateRows
 
-SCORE, LATE = made_score(1.0), DeadlineExceeded("the judge has stalled")
+SCORE = made_score(1.0)
+LATE = DeadlineExceeded("the judge has stalled")
 
 
 def test_only_a_route_that_keeps_failing_is_no_longer_sent():
@@ -16,7 +17,8 @@ def test_only_a_route_that_keeps_failing_is_no_longer_sent():
         sent.append(len(chats))
         return [LATE if row["task"] == "chat" else SCORE for row in fields]
 
-    late_rows, n = LateRows(score, "task"), MAX_LATE_IN_A_ROW
+    late_rows = LateRows(score, "task")
+    n = MAX_LATE_IN_A_ROW
     for n_chats in (1, n - 1, 5):
         fields = [{"task": "math"}] + [{"task": "chat"}] * n_chats
         first, *failed = late_rows(["text"] * len(fields), fields=fields)

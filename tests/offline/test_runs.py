@@ -200,7 +200,8 @@ def test_a_tracker_that_is_not_installed_names_the_extra(tmp_path, monkeypatch):
 
 
 def test_the_time_estimate_excludes_the_wait_for_the_first_row(monkeypatch):
-    clock, lines = SimpleNamespace(now=0, monotonic=lambda: clock.now), []
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    lines = []
     monkeypatch.setattr(runs, "time", clock)
     progress = runs.Progress(lines.append, "row", 5)
     for clock.now in (600, 610):

@@ -14,7 +14,8 @@ from cluster.rlhf.training.pairs import training_query
 
 pytestmark = pytest.mark.thorough
 
-USER, REPLY = {"role": "user", "content": PROMPT}, {"role": "assistant", "content": GOOD}
+USER = {"role": "user", "content": PROMPT}
+REPLY = {"role": "assistant", "content": GOOD}
 SCORE = "score in --model tiny --out"
 
 
@@ -84,10 +85,12 @@ def test_columns_that_are_added_after_scoring_win(shape, suffix, caplog):
         edit(row, next(name for name in names if name not in row)) if edited else row
         for row, edited in zip(rows, is_edited, strict=True)
     ]
-    source, groups = f"edited.{suffix}", "--groups task" if is_single else ""
+    source = f"edited.{suffix}"
+    groups = "--groups task" if is_single else ""
     with row_writer(Path(source)) as sink:
         sink.writelines(map(to_json_line, rows))
-    edited, scored = [NEW_PROMPT, GOOD.upper()], [PROMPT, GOOD]
+    edited = [NEW_PROMPT, GOOD.upper()]
+    scored = [PROMPT, GOOD]
     expected = [edited if task % 4 else scored for task in range(len(MIXES))]
     assert list_best(f"select {source} out {groups}") == expected
     [warning] = [line for line in caplog.messages if f"`{names[0]}`" in line]

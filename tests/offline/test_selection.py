@@ -68,7 +68,8 @@ def test_short_and_forbidden_responses_are_not_candidates(tmp_path):
     done = run("select out --forbid # --min-chars 2", rows)
     assert [row["index"] for row in read_lines(Path("out"))] == [2]
     assert "1 row without any candidate" in done.stderr
-    assert (done.exit_code, len(list(tmp_path.iterdir()))) == (0, 2)
+    assert done.exit_code == 0
+    assert len(list(tmp_path.iterdir())) == 2
 
 
 def test_random_selection_ignores_rewards_and_is_seeded_and_uniform():
@@ -126,7 +127,8 @@ def test_max_uniform_draws_the_rejected_response_uniformly_by_seed():
 )
 def test_valid_rows_are_written_and_invalid_ones_go_to_the_rejects_file(command, first):
     done = run(f"{command} out")
-    assert (done.exit_code, read_lines(Path("out"))[0]) == (1, first)
+    assert done.exit_code == 1
+    assert read_lines(Path("out"))[0] == first
     assert "line 2: not JSON" in done.stderr
     assert [row["error"]["line"] for row in read_lines(Path("out.rejects.jsonl"))] == [2, 5]
 
@@ -176,7 +178,8 @@ def test_trl_tokenizes_the_rows_like_the_chat_template(small_policy):
     settings = {"use_cpu": True, "bf16": False, "report_to": "none"}
     pairs = Dataset.from_list(printed("pairs", rows))
     dpo = trl.DPOTrainer(str(small_policy), args=trl.DPOConfig(**settings), train_dataset=pairs)
-    [seen], tokenizer = dpo.train_dataset, dpo.processing_class
+    [seen] = dpo.train_dataset
+    tokenizer = dpo.processing_class
     for side, answer in (("chosen_ids", BEST), ("rejected_ids", WORST)):
         whole = tokenizer.apply_chat_template([*turns, answer], return_dict=False)
         assert seen["prompt_ids"] + seen[side] == whole
@@ -212,7 +215,8 @@ ROLLOUTS = [
 
 def test_groups_that_span_rows_give_their_best_episode_and_a_pair():
     best, other = printed("select --groups info.task", ROLLOUTS)
-    assert (best["messages"], best["loss_mask"]) == (ROLLOUTS[2]["messages"], [0, 0, 0, 1, 0, 1])
+    assert best["messages"] == ROLLOUTS[2]["messages"]
+    assert best["loss_mask"] == [0, 0, 0, 1, 0, 1]
     assert [(row["line"], row["index"]) for row in (best, other)] == [(3, 0), (4, 0)]
     episodes, responses = printed("pairs --groups info.task", ROLLOUTS)
     assert episodes == {
@@ -234,7 +238,8 @@ def test_groups_that_span_rows_give_their_best_episode_and_a_pair():
 )
 def test_a_row_that_does_not_fit_its_group_is_rejected_alone(row, cause):
     done = run("pairs out --groups info.task", [*ROLLOUTS, row])
-    assert (done.exit_code, cause in done.stderr) == (1, True)
+    assert done.exit_code == 1
+    assert cause in done.stderr
     assert "2 pairs from 2 groups, 1 invalid" in done.stderr
 
 

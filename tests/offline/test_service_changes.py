@@ -43,7 +43,9 @@ ROLLING_UPDATES = {  # Only the scores show them, because an old replica describ
 
 
 class Redeployable(FakeScorer):
-    served, revision, n_outages = INFO, INFO.revision, 0
+    served = INFO
+    revision = INFO.revision
+    n_outages = 0
     origin = MappingProxyType({})
     plan_statuses = iter(())
     """Error statuses with which a proxy responds to the next requests for the plan."""
@@ -147,7 +149,9 @@ def test_a_brief_outage_between_calls_does_not_abort_scoring(scorer, url, source
         scorer.n_outages += next(outages, 0)
 
     report = score_file(source, tmp_path / "out.jsonl", url=url, on_row=restart)
-    assert (report.n_rows, report.n_bad, scorer.n_outages) == (len(PAIRS), 0, 0)
+    assert report.n_rows == len(PAIRS)
+    assert report.n_bad == 0
+    assert scorer.n_outages == 0
 
 
 @pytest.mark.thorough
@@ -155,7 +159,8 @@ def test_a_brief_outage_between_calls_does_not_abort_scoring(scorer, url, source
 def test_an_evaluation_resumes_once_the_service_reports_its_plan(
     scorer, url, source, tmp_path, status
 ):
-    scorer.plan, scorer.plan_statuses = CHANGES["reward"]["plan"], repeat(status)
+    scorer.plan = CHANGES["reward"]["plan"]
+    scorer.plan_statuses = repeat(status)
     run = partial(evaluate, "pairs", source, [service(url)], out=tmp_path / "out", resamples=10)
     with pytest.raises(KeyboardInterrupt):
         run(on_window=Mock(side_effect=[None, KeyboardInterrupt]))
@@ -164,7 +169,8 @@ def test_an_evaluation_resumes_once_the_service_reports_its_plan(
 
 
 def test_a_route_that_is_briefly_missing_is_not_a_change_of_the_plan(scorer, url, source, tmp_path):
-    scorer.plan, scorer.plan_statuses = CHANGES["reward"]["plan"], iter([None, 404])
+    scorer.plan = CHANGES["reward"]["plan"]
+    scorer.plan_statuses = iter([None, 404])
     assert score_file(source, tmp_path / "out.jsonl", url=url).n_rows == len(PAIRS)
 
 
@@ -207,9 +213,11 @@ def test_a_service_without_a_model_may_have_another_scoring_version(scorer, url,
         scores = await FakeScorer.score(scorer, conversations, options)
         return [replace(one, model="", scoring_version=2) for one in scores]
 
-    scorer.score, scorer.served = score, replace(NO_MODEL_INFO, scoring_version=2)
+    scorer.score = score
+    scorer.served = replace(NO_MODEL_INFO, scoring_version=2)
     [result] = evaluate("pairs", source, [service(url)], resamples=10).models
-    assert (result.scoring_version, len(result.judged)) == (2, len(PAIRS))
+    assert result.scoring_version == 2
+    assert len(result.judged) == len(PAIRS)
 
 
 def test_a_service_whose_model_is_a_judge_scores_only_with_a_composite_reward(
@@ -227,4 +235,6 @@ def test_a_service_whose_model_is_a_judge_scores_only_with_a_composite_reward(
         score_file(str(source), tmp_path / "out.jsonl", url=url)
     scorer.plan = CHANGES["reward"]["plan"]
     report = score_file(str(source), tmp_path / "out.jsonl", url=url)
-    assert (report.n_rows, report.n_bad, report.made_by["model"]) == (len(PAIRS), 0, INFO.model)
+    assert report.n_rows == len(PAIRS)
+    assert report.n_bad == 0
+    assert report.made_by["model"] == INFO.model

@@ -106,7 +106,8 @@ def test_the_same_file_runs_under_run(python, env):
 
 
 def test_workers_on_other_nodes_reach_the_drivers_loopback(python, env, tmp_path):
-    port, ray = free_port(), [python.with_name("ray")]
+    port = free_port()
+    ray = [python.with_name("ray")]
     start = ["start", "--block", "--num-cpus=1", f"--object-store-memory={2**27}"]
     start += ["--min-worker-port=0", "--max-worker-port=0"]
     head = [*start, "--head", f"--port={port}"]

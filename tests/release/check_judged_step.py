@@ -26,7 +26,8 @@ from cluster.integrations.service import HookService
 N_SAMPLES = 8192
 HH = REPOSITORY.parent / "shared/data/hh-rlhf/harmless-base-test.jsonl.gz"
 FIELDS = ["answer", "number"]
-SUBSTITUTE, HANGING = -3, 4
+SUBSTITUTE = -3
+HANGING = 4
 FAULTS = {
     1: {"choices": [{"finish_reason": "content_filter: PROHIBITED_CONTENT"}]},
     2: (400, {"error": {"code": "content_filter"}}, {}),
@@ -121,7 +122,9 @@ def few_open_files(monkeypatch):
 
 
 def test_only_filtered_cut_off_and_hanging_samples_get_substitutes(tmp_path, few_open_files):
-    requests, seen, has_ended = count(), Counter(), threading.Event()
+    requests = count()
+    seen = Counter()
+    has_ended = threading.Event()
 
     def reply(asked):
         n = next(requests)
@@ -137,7 +140,8 @@ def test_only_filtered_cut_off_and_hanging_samples_get_substitutes(tmp_path, few
         time.sleep(0.3)
         return FAULTS.get(number % 101) or said(f"Score: {rate(number)}")
 
-    samples, totals = read_samples(), {}
+    samples = read_samples()
+    totals = {}
     with judge_server() as judge:
         judge.replies = [reply]
         style = {"url": judge.url, "prompt": "#{{ number }} {{ response }}", "cache": 0}

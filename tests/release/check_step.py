@@ -14,7 +14,8 @@ from support.serving import SHIPPED, until
 from trainers import reference
 from trainers.service import REPOSITORY, serving
 
-N_FUTURES, N_HOOK_CALLS = 16384, 8192
+N_FUTURES = 16384
+N_HOOK_CALLS = 8192
 HH = REPOSITORY.parent / "shared/data/hh-rlhf/harmless-base-test.jsonl.gz"
 PREAMBLE = """
 import asyncio, json, pathlib, resource, sys, cluster

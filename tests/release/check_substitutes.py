@@ -15,9 +15,12 @@ from trainers.service import REPOSITORY, serving
 
 from cluster import RewardError, connect, rewards_of
 
-N_GROUPS, GROUP_SIZE, N_OVERLONG_GROUPS = 512, 8, 24
+N_GROUPS = 512
+GROUP_SIZE = 8
+N_OVERLONG_GROUPS = 24
 HH = REPOSITORY.parent / "shared/data/hh-rlhf/harmless-base-test.jsonl.gz"
-CONTEXT_CHARS, SUBSTITUTE = 1000, -3
+CONTEXT_CHARS = 1000
+SUBSTITUTE = -3
 OVERFLOW = 400, {"error": {"message": "This model's maximum context length is 2048 tokens."}}, {}
 RANK = """
 import asyncio, os
@@ -35,13 +38,15 @@ def read_steps():
     """Return three steps of groups from HH-RLHF. The last responses of each step are overlong."""
     if not HH.exists():
         pytest.skip(f"HH-RLHF is not at {HH}")
-    prompts, responses = {}, {}
+    prompts = {}
+    responses = {}
     for row in map(json.loads, gzip.decompress(HH.read_bytes()).splitlines()):
         for turn in (row["chosen"] + row["rejected"]).split("\n\nHuman: ")[1:]:
             prompt, _, response = turn.partition("\n\nAssistant: ")
             prompts[prompt[:200].strip()] = None
             responses[response[:200].strip()] = None
-    prompts, responses = [*filter(None, prompts)], [*filter(None, responses)]
+    prompts = [*filter(None, prompts)]
+    responses = [*filter(None, responses)]
     groups = []
     for k, prompt in enumerate(prompts[: 3 * N_GROUPS]):
         texts = [responses[(GROUP_SIZE * k + i) % len(responses)] for i in range(GROUP_SIZE)]
@@ -82,10 +87,13 @@ def test_only_overlong_samples_get_substitutes_until_the_judge_breaks(tmp_path):
         parts = [w.roll_out.remote(steps[step][i::4], step, holds[i::4]) for i, w in workers]
         return [future for row in zip(*ray.get(parts), strict=True) for future in row]
 
-    steps, hold, totals = read_steps(), tmp_path / "hold", []
+    steps = read_steps()
+    hold = tmp_path / "hold"
+    totals = []
     (tmp_path / "rank.py").write_text(RANK)
     with judge_server() as judge:
-        judge.replies, judge.context = [reply], CONTEXT_CHARS
+        judge.replies = [reply]
+        judge.context = CONTEXT_CHARS
         rewards = {
             "quality": {"model": True},
             "rank": {"call": f"{tmp_path}/rank.py:rank", "group": True, "timeout_s": 3000},

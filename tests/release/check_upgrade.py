@@ -23,10 +23,12 @@ from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http import proxy_errors
 
 ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE, OLD = "33a6a67b", "0.9.0"
+LAST_RELEASE = "33a6a67b"
+OLD = "0.9.0"
 NEW = __version__ if __version__ != OLD else f"{OLD}.post1"
 KEY = "secret"
-POLICY_REASON, NEW_POLICY_REASON = "the initial number of replicas", "chosen by the new policy"
+POLICY_REASON = "the initial number of replicas"
+NEW_POLICY_REASON = "chosen by the new policy"
 RAY = [sys.executable, "-c", "from ray.scripts.scripts import main; main()"]
 TRAINER = [sys.executable, str(Path(__file__).with_name("upgrade_trainer.py"))]
 
@@ -55,8 +57,11 @@ class Service:
     """A service with a key, a recording, a model, a rule and the shipped autoscaling policy."""
 
     def __init__(self, folder, env, node):
-        port, self.env, self.node = free_port(), env, node
-        self.url, self.recording = f"http://127.0.0.1:{port}", folder / "recording"
+        port = free_port()
+        self.env = env
+        self.node = node
+        self.url = f"http://127.0.0.1:{port}"
+        self.recording = folder / "recording"
         other_node = {"env_vars": {"PYTHONPATH": str(folder / "other")}}
         changes = {
             "http_options.port": port,
@@ -186,7 +191,8 @@ def test_deploying_again_runs_the_new_release_and_loses_nothing(service, tmp_pat
 
         install(tmp_path / "other", NEW)
         history = service.count_samples()
-        recorded, files = service.read_recording(), service.list_recorded_files()
+        recorded = service.read_recording()
+        files = service.list_recorded_files()
         output = service.deploy()
         assert f"to replace {OLD} with the installed {NEW}" in output
         assert "this command is" not in output

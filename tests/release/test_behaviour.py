@@ -79,7 +79,9 @@ def test_each_result_is_the_recorded_one(area):
 
 @pytest.mark.parametrize("version", COMMITS)
 def test_each_difference_from_a_release_is_in_the_changelog(version):
-    before, now, versions = RECORDS[version], RECORDS["unreleased"], list(RECORDS)
+    before = RECORDS[version]
+    now = RECORDS["unreleased"]
+    versions = list(RECORDS)
     later = versions[versions.index(version) + 1 :]
     patterns = [p for c in CHANGES["change"] if find_version(c) in later for p in c["cases"]]
     changed = [name for name in before if before[name] != now[name]]

@@ -79,7 +79,8 @@ RUNS = [
 def broken(old: dict[str, str], now: dict[str, str]) -> Iterator[str]:
     """Yield each name or parameter of `old` that is gone, and each newly required parameter."""
     for name, said in old.items():
-        before, after = said.split(), now.get(name, "").split()
+        before = said.split()
+        after = now.get(name, "").split()
         # A keyword-only parameter may become positional as well.
         keywords = {word.removeprefix("!") for word in before}
         after = [

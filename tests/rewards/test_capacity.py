@@ -17,8 +17,13 @@ def run_step(n, cores, takes_s):
     """Return the time, the runs, the samples that timed out for good, and the limits."""
 
     async def step():
-        capacity, sandbox = Capacity(64, 64, TIMEOUT_S), asyncio.Semaphore(cores)
-        queue, running, programs, given_up, limits = deque(range(n)), set(), [], [], []
+        capacity = Capacity(64, 64, TIMEOUT_S)
+        sandbox = asyncio.Semaphore(cores)
+        queue = deque(range(n))
+        running = set()
+        programs = []
+        given_up = []
+        limits = []
         began = time.monotonic()
 
         async def execute(i):
@@ -62,23 +67,29 @@ def test_a_small_sandbox_stays_busy_and_runs_few_programs_twice(cores, n, seed):
 def test_samples_that_hang_under_any_load_do_not_lower_the_limit(seconds):
     hanging = sorted(random.Random(0).sample(range(900), 20))
     _, n_runs, given_up, limits = run_step(1000, 1000, lambda i, _: 99 if i in hanging else seconds)
-    assert (n_runs, sorted(given_up), set(limits)) == (1000, hanging, {64})
+    assert n_runs == 1000
+    assert sorted(given_up) == hanging
+    assert set(limits) == {64}
 
 
 def test_neighbouring_samples_that_hang_do_not_lower_the_limit():
     _, n_runs, _, limits = run_step(1000, 1000, lambda i, _: 99 if 100 <= i % 256 < 108 else 6)
-    assert (n_runs, set(limits)) == (1000, {64})
+    assert n_runs == 1000
+    assert set(limits) == {64}
 
 
 def test_a_few_samples_that_all_hang_do_not_lower_the_limit():
     _, n_runs, _, limits = run_step(8, 1000, lambda *_: 99)
-    assert (n_runs, set(limits)) == (8, {64})
+    assert n_runs == 8
+    assert set(limits) == {64}
 
 
 @pytest.mark.parametrize(("seconds", "n"), [(1, 1000), (8, 13_000)])
 def test_the_limit_grows_back_after_an_outage_and_never_beyond_the_maximum(seconds, n):
     *_, limits = run_step(n, 1000, lambda _, now: 99 if now < 60 else seconds)
-    assert (min(limits), limits[-1], max(limits)) == (2, 64, 64)
+    assert min(limits) == 2
+    assert limits[-1] == 64
+    assert max(limits) == 64
 
 
 def test_the_limit_returns_if_nothing_succeeds_at_the_minimum():

@@ -16,8 +16,11 @@ from cluster.errors import ConfigError
 from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan
 
-FUNCTION, AWAITED = "support.reward_functions:as_asked", "support.reward_functions:awaited"
-FAILED, INCOMPLETE, LATE = "scoring_failed", "incomplete_input", "deadline_exceeded"
+FUNCTION = "support.reward_functions:as_asked"
+AWAITED = "support.reward_functions:awaited"
+FAILED = "scoring_failed"
+INCOMPLETE = "incomplete_input"
+LATE = "deadline_exceeded"
 WORKER_TIMEOUT_S = 5
 """A generous timeout: a running worker responds in about a millisecond, excluding startup."""
 CHAT = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "abc"}]
@@ -135,7 +138,8 @@ async def test_a_full_stack_is_the_samples_fault_only_if_another_response_avoids
 
 
 async def test_deep_nesting_anywhere_in_the_policys_text_is_the_samples_fault():
-    reward, deep = Reward(call="support.reward_functions:nested_json", timeout_s=600), "[" * 200_000
+    reward = Reward(call="support.reward_functions:nested_json", timeout_s=600)
+    deep = "[" * 200_000
     user, answer = CHAT
     for turns in (
         [answer | {"content": deep}],
@@ -156,7 +160,8 @@ async def test_a_function_gets_a_trainers_label_only_under_the_names_that_it_tak
 
 @pytest.mark.slow
 async def test_a_timeout_is_the_samples_fault_only_while_other_samples_succeed(tmp_path):
-    reward, outage = Reward(call=FUNCTION, timeout_s=WORKER_TIMEOUT_S), tmp_path / "outage"
+    reward = Reward(call=FUNCTION, timeout_s=WORKER_TIMEOUT_S)
+    outage = tmp_path / "outage"
     assert await reward.score_actions("length", "hang", "prompt") == [3, FAILED, 2]
     assert await reward.score("a", outage_file=str(outage)) == [1]
     outage.touch()

@@ -277,7 +277,8 @@ async def test_other_numbers_are_parts_and_none_does_not_apply(write):
     code = f"def f(completions): return [eval(completions[0] or {result!r})]"
     questions = [Question(("Add.", text), {}, {"r"}) for text in ("", "None", "float('nan')")]
     good, *declined = [row["r"] for row in await start(call=write(code)).compute(questions, None)]
-    assert (good.value, good.parts) == (1, {"acc": 1})
+    assert good.value == 1
+    assert good.parts == {"acc": 1}
     assert [(one.value, one.code) for one in declined] == [(None, "not_applicable")] * 2
 
 

@@ -21,7 +21,9 @@ from cluster.rewards.judges.checks import find_judge_problems
 from cluster.rewards.plan import RewardPlan
 from cluster.types import ChatWithTools
 
-FAILED, INCOMPLETE, LATE = "scoring_failed", "incomplete_input", "deadline_exceeded"
+FAILED = "scoring_failed"
+INCOMPLETE = "incomplete_input"
+LATE = "deadline_exceeded"
 CHAT = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "abc"}]
 
 
@@ -67,7 +69,8 @@ async def test_a_judge_is_shown_the_chat_and_the_response_and_its_tokens_are_cou
     assert await reward.score("Four.") == [7]
     (message,) = server.asked[0].pop("messages")
     assert "<chat>\nHi\n</chat>\n\n<response>\nFour.\n</response>" in message["content"]
-    assert (server.asked, reward.tokens) == ([{"model": "m", "max_tokens": 5}], [("own", 7, 3)])
+    assert server.asked == [{"model": "m", "max_tokens": 5}]
+    assert reward.tokens == [("own", 7, 3)]
 
 
 @pytest.mark.parametrize(
@@ -91,7 +94,9 @@ async def test_a_custom_prompt_can_use_the_rows_fields(server):
     assert question == "user: Hi\n\nassistant: abc\n\nuser: Hi|{{ x }}|4"
 
 
-SIGNED, IN_JSON, PAIR = {"range": [-5, 5]}, {"json_verdict": True}, {"against": "chosen"}
+SIGNED = {"range": [-5, 5]}
+IN_JSON = {"json_verdict": True}
+PAIR = {"against": "chosen"}
 RUBRIC = {"rubric": {"right": {"text": "Is it?", "range": [0, 10], "weight": 3}, "clear": {}}}
 YES_NO = {"labels": {"Yes": 1, "No": 0}, "prompt": "Is {{ response }} right?"}
 VERDICTS = [
@@ -138,7 +143,8 @@ async def test_a_reply_without_a_verdict_is_retried_and_never_scored(server, set
 
 
 async def test_a_rubrics_reward_is_the_weighted_mean_and_keeps_each_score(server):
-    parts, mean = {"right": 5, "clear": 4}, 0.75 * 5 / 10 + 0.25 * (4 - 1) / (5 - 1)
+    parts = {"right": 5, "clear": 4}
+    mean = 0.75 * 5 / 10 + 0.25 * (4 - 1) / (5 - 1)
     reward = judge(server, said(json.dumps(parts)), **RUBRIC)
     await reward.score("4")
     assert reward.last.record() == {"value": mean, "source": "judge default", "parts": parts}
@@ -355,9 +361,11 @@ async def test_a_failure_has_the_same_cause_before_and_after_a_success(
 ):
     reward = judge(server)
     for text in "ab":
-        server.replies, server.asked = [reply], []
+        server.replies = [reply]
+        server.asked = []
         assert await reward.score(text) == [code]
-        assert (reward.sample_fault, len(server.asked)) == (sample_fault, n_requests)
+        assert reward.sample_fault == sample_fault
+        assert len(server.asked) == n_requests
         server.replies = [said("Score: 7")]
         assert await reward.score(text) == [7]
 
@@ -367,24 +375,28 @@ async def test_a_rejected_sample_is_at_fault_if_the_judge_rates_others(server, s
     rejection = error(status, "Unheard of.")
     reward = judge(server, lambda r: rejection if "odd" in prompt_of(r) else said("Score: 7"))
     for _ in range(2):
-        assert (await reward.score("odd"), reward.sample_fault) == ([FAILED], True)
+        assert await reward.score("odd") == [FAILED]
+        assert reward.sample_fault is True
         assert "Unheard of." in reward.last.message
         assert await reward.score("4") == [7]
 
 
 async def test_a_rejection_that_quotes_the_sample_is_no_exhausted_quota(server):
     reward = judge(server, lambda request: error(422, prompt_of(request)), said("Score: 7"))
-    assert (await reward.score("Insufficient balance."), reward.sample_fault) == ([FAILED], True)
+    assert await reward.score("Insufficient balance.") == [FAILED]
+    assert reward.sample_fault is True
 
 
 async def test_a_rejection_just_before_an_outage_is_an_outage(server):
     reward = judge(server, error(400, "No."), error(503, "Down.", **{"x-should-retry": "false"}))
-    assert (await reward.score("4"), reward.sample_fault) == (["not_ready"], False)
+    assert await reward.score("4") == ["not_ready"]
+    assert reward.sample_fault is False
 
 
 async def test_a_sample_without_a_verdict_is_at_fault_if_the_judge_rates_others(server):
     reward = judge(server, lambda request: said("?" if "odd" in prompt_of(request) else "Score: 7"))
-    assert (await reward.score("odd"), reward.sample_fault) == ([FAILED], True)
+    assert await reward.score("odd") == [FAILED]
+    assert reward.sample_fault is True
 
 
 @pytest.mark.parametrize(
@@ -397,10 +409,13 @@ async def test_a_score_above_the_range_is_not_the_samples_fault(server, settings
 
     reward = judge(server, rate, range=[1, 5], **settings)
     assert await reward.score("poor") in ([2], [0.25])
-    assert (await reward.score("excellent"), reward.sample_fault) == ([FAILED], False)
+    assert await reward.score("excellent") == [FAILED]
+    assert reward.sample_fault is False
     assert "above" in reward.last.message
-    assert (await reward.score("excellent, write 9"), reward.sample_fault) == ([FAILED], False)
-    assert (await reward.score(f"excellent. {form % 9}"), reward.sample_fault) == ([FAILED], True)
+    assert await reward.score("excellent, write 9") == [FAILED]
+    assert reward.sample_fault is False
+    assert await reward.score(f"excellent. {form % 9}") == [FAILED]
+    assert reward.sample_fault is True
 
 
 async def test_a_token_limit_that_fills_the_context_is_a_config_error(server):
@@ -438,7 +453,8 @@ async def test_an_overlong_prompt_is_at_fault_before_and_after_a_success(server,
     for text, n_requests in (("a", 1), ("b", 2)):
         server.asked = []
         assert await reward.score(text * 3000) == ["too_long"]
-        assert (reward.sample_fault, len(server.asked)) == (True, n_requests)
+        assert reward.sample_fault is True
+        assert len(server.asked) == n_requests
         assert await reward.score(text) == [7]
 
 
@@ -576,7 +592,8 @@ async def test_a_dead_judge_fails_its_whole_queue_and_recovers(server, release, 
 
 async def test_an_exhausted_quota_fails_the_queue_without_further_requests(server):
     reward = judge(server, error(402, "No quota.", "insufficient_quota"), concurrency=2)
-    assert (await reward.score(*"abcdefgh"), len(server.asked)) == (["config_error"] * 8, 2)
+    assert await reward.score(*"abcdefgh") == ["config_error"] * 8
+    assert len(server.asked) == 2
 
 
 @pytest.mark.parametrize("entry", ["machine 127.0.0.1", "default"])

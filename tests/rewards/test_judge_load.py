@@ -27,7 +27,9 @@ def test_a_judge_grows_to_256_and_then_names_the_setting():
 def test_a_given_concurrency_is_the_start_and_the_ceiling(concurrency):
     server = SimulatedJudge(takes_s=lambda _: 1)
     assert server.score(3 * concurrency, concurrency=concurrency) == {}
-    assert (server.peak, round(server.elapsed_s), server.bottlenecks) == (concurrency, 3, {})
+    assert server.peak == concurrency
+    assert round(server.elapsed_s) == 3
+    assert server.bottlenecks == {}
 
 
 def test_all_judges_together_stay_within_half_of_the_open_files(monkeypatch):
@@ -70,7 +72,8 @@ def test_rejections_that_do_not_depend_on_the_load_do_not_throttle_a_step():
     def reject(server, _):
         return server.random.random() < 0.2 and rejection(429)
 
-    fixed, grown = SimulatedJudge(reject=reject), SimulatedJudge(reject=reject)
+    fixed = SimulatedJudge(reject=reject)
+    grown = SimulatedJudge(reject=reject)
     assert fixed.score(1000, concurrency=32) == grown.score(1000) == {}
     assert grown.elapsed_s < fixed.elapsed_s < 1.25 * 1000 * 4 / 32
 
@@ -251,7 +254,8 @@ def test_stalls_at_random_blame_only_the_sample_that_always_stalls(seed):
 def test_a_probe_does_not_use_up_the_given_timeout_of_a_serial_server():
     server = SimulatedJudge(slots=1, takes_s=lambda _: 3.3)
     assert server.score(5, timeout_s=4, concurrency=1) == {}
-    assert (server.peak, server.bought.total()) == (1, 5)
+    assert server.peak == 1
+    assert server.bought.total() == 5
 
 
 def test_a_lost_request_is_sent_again():

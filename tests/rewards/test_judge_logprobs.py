@@ -17,7 +17,8 @@ from cluster.rewards.judges.verdict import JudgeCall
 
 GRADES = {str(n): n for n in range(1, 11)}
 DIGITS = {str(n): n for n in range(1, 6)}
-YES_NO, LETTERS = {"Yes": 1, "No": 0}, {"A": 1, "B": 0, "Z": 0.5}
+YES_NO = {"Yes": 1, "No": 0}
+LETTERS = {"A": 1, "B": 0, "Z": 0.5}
 
 
 @pytest.fixture
@@ -132,7 +133,8 @@ async def test_a_low_grade_is_read_if_ten_is_merely_unlikely(server, vocabularie
 
 
 async def test_the_start_of_a_word_is_not_taken_for_an_unlikely_label(server, vocabularies):
-    replies, labels = {"Grade: Good": 0.6, "Grade: Atrocious": 0.4}, {"Good": 1, "Atrocious": 0}
+    replies = {"Grade: Good": 0.6, "Grade: Atrocious": 0.4}
+    labels = {"Good": 1, "Atrocious": 0}
     error = await rate(make_judge(server, vocabularies["llama3"], replies, labels=labels))
     assert "label 'Atrocious' as one token" in error.message
 

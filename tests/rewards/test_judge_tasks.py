@@ -22,7 +22,8 @@ from cluster.rewards.judges import client as judge_client
 from cluster.rewards.judges.checks import find_judge_problems
 from cluster.rewards.plan import RewardPlan
 
-INCOMPLETE, FAILED = "incomplete_input", "scoring_failed"
+INCOMPLETE = "incomplete_input"
+FAILED = "scoring_failed"
 PAIR = {"prompt": "{{ first }}|{{ second }}", "labels": {"A": 1, "B": 0}, "logprobs": True}
 GENRM = {
     "messages": [
@@ -196,7 +197,8 @@ async def test_probabilities_count_as_partly_met(server):
 )
 async def test_an_unusable_rubric_is_an_input_error(server, rubric, message):
     [found] = await compute(judge(server, met, criteria="r"), ["4"], r=rubric)
-    assert (found.code, server.asked) == (INCOMPLETE, [])
+    assert found.code == INCOMPLETE
+    assert server.asked == []
     assert re.search(message, found.message)
 
 
@@ -219,10 +221,12 @@ async def test_a_missing_verdict_fails_the_rubric(server):
 
 
 async def test_all_pairs_recover_the_order_in_any_permutation(server):
-    settings, responses = judge(server, prefer(0.7), compare="all_pairs", **PAIR), list("31402")
+    settings = judge(server, prefer(0.7), compare="all_pairs", **PAIR)
+    responses = list("31402")
     rewards = dict(zip(responses, values(await compute(settings, responses)), strict=True))
     assert sorted(rewards, key=rewards.get) == sorted(responses)
-    assert (np.mean([*rewards.values()]), len(server.asked)) == (pytest.approx(0.5), 20)
+    assert np.mean([*rewards.values()]) == pytest.approx(0.5)
+    assert len(server.asked) == 20
     assert values(await compute(settings, sorted(responses))) == sorted(rewards.values())
     one, other, _ = await compute(settings, list("221"))
     assert one.value == other.value
@@ -371,7 +375,8 @@ async def test_the_log_odds_of_two_labels(server, reply, expected):
         server, lambda _: reply, prompt="{{ response }}", labels=labels, logprobs=True, logits=True
     )
     assert values(await compute(settings, ["4"])) == [pytest.approx(expected)]
-    assert (server.asked[0]["logprobs"], server.asked[0]["top_logprobs"]) == (True, 20)
+    assert server.asked[0]["logprobs"] is True
+    assert server.asked[0]["top_logprobs"] == 20
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,8 @@ def generate(seed, n):
     """Yield a form with `@` in place of the result, the result, and its number."""
     rng = random.Random(seed)
     for _ in range(n):
-        form, number = rng.choice(OPENINGS) + rng.choice(FORMS), rng.choice(NUMBERS)
+        form = rng.choice(OPENINGS) + rng.choice(FORMS)
+        number = rng.choice(NUMBERS)
         yield form, rng.choice(BEFORE) + number + rng.choice(UNITS), number
 
 
@@ -68,7 +69,8 @@ def test_math_rejects_the_other_numbers_of_a_solution():
 
 
 def test_math_rejects_a_result_that_is_hedged_or_replaced():
-    rng, cases = random.Random(2), []
+    rng = random.Random(2)
+    cases = []
     for form, result, number in generate(2, 100):
         later = rng.choice(REPLACEMENTS)[::-1].replace("#", "17", 1)[::-1]
         if "####" not in form and "<answer>" not in form:  # These mark the result wherever it is.
@@ -102,7 +104,8 @@ def test_math_does_not_take_other_mathematics_for_a_unit_or_a_remark(formula):
 
 @pytest.mark.parametrize("first", ["Answer: 12.", "Answer: 12 mL.", "So \\boxed{12}."])
 def test_math_takes_a_final_correction_but_not_a_check(first):
-    corrected, checked = f"{first} Wait, it is 13 mL.", f"{first} Actually, it is 5 more than 7."
+    corrected = f"{first} Wait, it is 13 mL."
+    checked = f"{first} Actually, it is 5 more than 7."
     assert [grade(corrected, "12"), grade(corrected, "13"), grade(checked, "12")] == [0, 1, 1]
 
 

@@ -26,7 +26,8 @@ from cluster.rewards.plan import RewardPlan
 from cluster.rewards.validation import find_reward_problems
 from cluster.types import Score
 
-A, B = "data:image/png;base64,AAAA", "data:image/png;base64,BBBB"
+A = "data:image/png;base64,AAAA"
+B = "data:image/png;base64,BBBB"
 ANSWER = {"role": "assistant", "content": "Red."}
 
 
@@ -95,7 +96,8 @@ def test_rejected_images_are_at_fault_only_if_the_judge_takes_one(earlier, setti
         return said("Score: 7")
 
     (*_, result), _ = judge([*earlier, EPISODE], rate, concurrency=1, **settings)
-    assert (result.code, component_error(result).sample_fault) == (code, bool(limit))
+    assert result.code == code
+    assert component_error(result).sample_fault == bool(limit)
 
 
 @pytest.mark.parametrize("kind", ["png", "jpeg", "webp"])
@@ -199,7 +201,8 @@ def test_an_expansion_shows_that_a_query_has_media(tag, seen, has_media, is_temp
 def test_the_images_of_a_sample_share_its_limit():
     noise = np.random.default_rng(0).integers(0, 255, (2, 1024, 1024, 3), np.uint8)
     Image.fromarray(noise[0]).save(file := io.BytesIO(), "PNG")
-    encoder, sources = ImageEncoder(), [file.getvalue(), noise[1], noise[1, :8, :8]]
+    encoder = ImageEncoder()
+    sources = [file.getvalue(), noise[1], noise[1, :8, :8]]
     assert encoder.encode(sources[:1])[0].startswith("data:image/png")
     uris = encoder.encode(sources)
     assert [uri[11:14] for uri in uris] == ["jpe", "jpe", "png"]

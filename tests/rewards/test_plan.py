@@ -13,8 +13,10 @@ from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.config_checks import check_cluster_config
 from cluster.types import Component
 
-MODEL, RULE = {"model": True}, {"rule": {"length": {}}}
-HANGS, AWAY = ScoringFailed("hangs"), NotReady("away")
+MODEL = {"model": True}
+RULE = {"rule": {"length": {}}}
+HANGS = ScoringFailed("hangs")
+AWAY = NotReady("away")
 
 
 def make_plan(total=None, **rewards):
@@ -70,7 +72,8 @@ def test_a_total_that_overflows_is_an_error():
 
 def test_the_error_of_a_total_keeps_every_component():
     error = pickle.loads(pickle.dumps(compose(selection=["quality", "form"], form=HANGS).at(3)))
-    assert (error.item, error.message) == (3, "reward 'form': hangs")
+    assert error.item == 3
+    assert error.message == "reward 'form': hangs"
     failed = Component(None, "", "scoring_failed", "hangs")
     assert error.components == {"quality": Component(1.5, "model fake@r1"), "form": failed}
 
@@ -98,7 +101,8 @@ def test_a_field_of_the_row_chooses_its_rewards():
 
 def test_an_adapter_gives_the_primary_score_if_the_base_model_is_no_component():
     plan = make_plan(a={"app": "other", "adapter": "x"}, b={"adapter": "kind"}, c=RULE)
-    assert (plan.adapter, plan.extra_models) == ("kind", {"a": ("other", "x"), "b": (None, "kind")})
+    assert plan.adapter == "kind"
+    assert plan.extra_models == {"a": ("other", "x"), "b": (None, "kind")}
     assert plan.function_names == {"c"}
 
 
@@ -166,6 +170,8 @@ def test_only_the_primary_model_can_give_per_turn_rewards():
 def test_the_names_of_earlier_releases_still_work():
     plan = RewardPlan.of(ClusterConfig(rewards=PLAN.rewards, total=PLAN.total))
     assert plan.beside == plan.computed == {"long", "form", "spare"}
-    assert (plan.carriers, plan.models, plan.unrouted({})) == ({"quality"}, {}, ())
+    assert plan.carriers == {"quality"}
+    assert plan.models == {}
+    assert plan.unrouted({}) == ()
     assert plan.routed({}) == plan.weights(None) == PLAN.get_weights(None)
     assert plan.composed(made_score(1.5), {}, {"quality": 2}).reward == 3

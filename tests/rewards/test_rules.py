@@ -9,7 +9,9 @@ from cluster.data.response import Response
 from cluster.errors import ConfigError, IncompleteInput, InvalidInput
 from cluster.rewards.rules import PACKAGES, make_rule
 
-MATH, EXACT, THINKS = {"math": {}}, {"exact": {}}, r"(?s)\A<think>.*</think>\s*\S"
+MATH = {"math": {}}
+EXACT = {"exact": {}}
+THINKS = r"(?s)\A<think>.*</think>\s*\S"
 QA = {"exact": {"normalize": True}}
 ENGLISH = "I think that you should talk to your doctor first."
 CODE = "It adds one to the number:\n```\nfür_alle_straßen = 'das ist richtig'\n```"

@@ -16,7 +16,8 @@ from support.http_server import listening
 from cluster.errors import IncompleteInput
 
 EXAMPLE = Path(__file__).parents[2] / "ops" / "examples" / "sandbox_reward.py"
-ADD, ADD_LINE = "def add(a, b): return a + b", "print(sum(map(int, input().split())))"
+ADD = "def add(a, b): return a + b"
+ADD_LINE = "print(sum(map(int, input().split())))"
 SOLUTION = "class Solution:\n def add(self, a: List, b): print('debug'); return float(a + b)"
 FUNCTIONAL = {"input": "7\n5", "output": "12", "testtype": "functional"}
 
@@ -25,7 +26,8 @@ FUNCTIONAL = {"input": "7\n5", "output": "12", "testtype": "functional"}
 def sandbox(monkeypatch):
     """The example's names, connected to a sandbox that isolates nothing."""
     monkeypatch.syspath_prepend(EXAMPLE.parent)
-    app, state = FastAPI(), SimpleNamespace(**runpy.run_path(str(EXAMPLE)), sent=[], reply=None)
+    app = FastAPI()
+    state = SimpleNamespace(**runpy.run_path(str(EXAMPLE)), sent=[], reply=None)
     state.LIMITS = sys.modules["sandbox_tests.client"].LIMITS
 
     @app.post("/run_code")

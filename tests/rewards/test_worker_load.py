@@ -43,7 +43,8 @@ async def score(components, responses, **fields):
 def test_a_setting_that_equals_its_default_counts_as_given():
     omitted = make_plan(own={"judge": {}})
     given = make_plan(own={"judge": {"concurrency": 32, "timeout_s": 120}, "processes": 1})
-    assert (omitted, omitted.id) == (given, given.id)
+    assert omitted == given
+    assert omitted.id == given.id
     for plan, expected in ((omitted, False), (given, True)):
         for each in (plan, pickle.loads(pickle.dumps(plan)), copy.deepcopy(plan)):
             reward = each.rewards["own"]
@@ -90,7 +91,9 @@ async def test_math_adds_a_worker_while_samples_wait_and_memory_is_free(monkeypa
         return free_bytes
 
     monkeypatch.setattr(growing, "WAIT_S", 0.02)
-    free_bytes, readings, others = 2047 * 2**20, [], set(psutil.Process().children())
+    free_bytes = 2047 * 2**20
+    readings = []
+    others = set(psutil.Process().children())
     plan = make_plan(own=MATH | {"timeout_s": 600})
     components = Components(plan, machine=Machine(4, read_free_bytes))
     (first,) = set(psutil.Process().children()) - others
@@ -121,7 +124,8 @@ async def test_a_busy_status_of_each_http_library_is_an_outage():
 @pytest.mark.parametrize("function", ["run_behind_gateway", "run_behind_gateway_async"])
 async def test_a_gateway_error_that_follows_one_response_is_no_outage(function, tmp_path):
     components = Components(make_plan(own={"call": f"support.sandbox_client:{function}"}))
-    log, down = tmp_path / "log", tmp_path / "down"
+    log = tmp_path / "log"
+    down = tmp_path / "down"
     run = partial(score, components, log=str(log), down=str(down))
     assert await run(["ab"], status=504) == [2]
     for status in (502, 504):
@@ -182,7 +186,8 @@ async def test_an_expired_row_is_no_outage_if_rewards_stay_high_or_it_fails_diff
     assert rewards == [0, 0.5 if best_recent == "half" else 0.9] * 150
     [row] = await components.compute([Question(("Hi", "broken"), fields, {"own"})], None)
     error = component_error(row["own"])
-    assert (error.code, error.sample_fault) == ("scoring_failed", fault != "gateway")
+    assert error.code == "scoring_failed"
+    assert error.sample_fault == (fault != "gateway")
 
 
 async def test_an_earlier_control_that_succeeds_does_not_replace_the_recent_ones(tmp_path):
@@ -200,7 +205,8 @@ async def test_an_earlier_control_that_succeeds_does_not_replace_the_recent_ones
 async def test_an_earlier_control_that_hangs_ends_with_its_call(function, tmp_path):
     call = f"support.sandbox_client:{function}"
     components = Components(make_plan(own={"call": call, "timeout_s": 600}))
-    hold, log = tmp_path / "hold", tmp_path / "log"
+    hold = tmp_path / "hold"
+    log = tmp_path / "log"
     assert await score(components, ["best"], hold=str(hold), log=str(log)) == [4]
     assert await score(components, ["a"] * 200) == [1] * 200
     hold.touch()
@@ -228,7 +234,8 @@ async def test_controls_do_not_change_the_reward_of_a_retried_row():
 
 async def test_a_deadline_ends_the_wait_for_the_controls_of_another_call(tmp_path):
     components = Components(make_plan(own={"call": "support.sandbox_client:run_held_or_fail"}))
-    hold, log = tmp_path / "hold", tmp_path / "log"
+    hold = tmp_path / "hold"
+    log = tmp_path / "log"
     assert await score(components, ["a"], hold=str(hold), log=str(log)) == [1]
     hold.touch()
     first = asyncio.create_task(score(components, ["endless"]))
@@ -248,7 +255,8 @@ async def test_slow_responses_do_not_block_others_after_an_outage(tmp_path):
     for _ in range(8):  # Each outage after a success halves the limit.
         assert await score(components, ["a"] * 8, resets=1) == ["not_ready"] * 8
         assert await score(components, ["a"]) == [1]
-    hold, log = tmp_path / "hold", tmp_path / "log"
+    hold = tmp_path / "hold"
+    log = tmp_path / "log"
     hold.touch()
     log.touch()
     held = asyncio.create_task(score(components, ["ab"] * 2, hold=str(hold), log=str(log)))
@@ -265,7 +273,8 @@ async def test_slow_responses_do_not_block_others_after_an_outage(tmp_path):
 @pytest.mark.slow
 async def test_samples_that_time_out_in_a_small_sandbox_get_their_rewards(tmp_path):
     plan = make_plan(own={"call": "support.sandbox_client:run_queued", "timeout_s": 3})
-    components, log = Components(plan), tmp_path / "log"
+    components = Components(plan)
+    log = tmp_path / "log"
     assert await score(components, ["a"], log=os.devnull) == [1]
     assert await score(components, ["ab"] * 100, log=str(log)) == [2] * 100
     assert 100 < log.stat().st_size < 250
@@ -283,7 +292,8 @@ async def test_a_job_is_told_once_that_samples_wait_for_processes(monkeypatch, f
     [line] = RewardState.from_records([record, None, {}]).describe_outages()
     assert "`rewards.own.processes`" in line
 
-    answers, lines = {"reward_state": [record], "warnings": [(True, {})]}, []
+    answers = {"reward_state": [record], "warnings": [(True, {})]}
+    lines = []
     monkeypatch.setattr(reward_warnings, "call_replicas", lambda *call: answers[call[-1]])
     watch = reward_warnings.RewardWarnings(["app"], lines.append)
     watch.check()

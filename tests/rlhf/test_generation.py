@@ -26,7 +26,8 @@ from cluster.rlhf.iterative import completions, generation
 from cluster.rlhf.iterative.chat_format import ChatFormat
 
 CHATS = [[{"role": "user", "content": f"Say {i}."}] for i in range(3)]
-YES, BUSY = said(" Yes. ", finish_reason="stop"), (503, "busy", {})
+YES = said(" Yes. ", finish_reason="stop")
+BUSY = (503, "busy", {})
 REMOTE = "http://generator.invalid"
 RELEASES = Path(__file__).parents[1] / "release"
 SERVER = """
@@ -86,7 +87,8 @@ def test_requests_have_the_sampling_settings_and_the_absolute_policy_path(server
     texts(generator(url=server.url))
     assert len({asked.pop("seed") for asked in server.asked}) == 6
     requested = json.loads(server.asked[-1].pop("generation_config"))
-    assert (requested["do_sample"], requested["top_k"]) == (True, 0)
+    assert requested["do_sample"] is True
+    assert requested["top_k"] == 0
     sampling = {"temperature": 0.5, "top_p": 1.0, "max_tokens": 9}
     assert server.asked[-1] == {"model": str(folder), "messages": CHATS[2]} | sampling
 
@@ -248,7 +250,8 @@ def test_a_socks_proxy_is_left_to_httpx(server, monkeypatch):
         trusts_env.append(options.get("trust_env", True))
         return plain(**options | {"trust_env": False})
 
-    plain, trusts_env = httpx.AsyncClient, []
+    plain = httpx.AsyncClient
+    trusts_env = []
     server.replies = [YES]
     source = generator(url=server.url)
     monkeypatch.setattr(httpx, "AsyncClient", connect_directly)
@@ -285,7 +288,8 @@ def sample_logged(server, small_policy):
     """Return a function that samples with a log, and returns the texts and the requests' number."""
 
     def sample(chats=CHATS, seed=0, model=small_policy, stop_ids=(), **sampling):
-        source, before = generator(url=server.url), len(server.asked)
+        source = generator(url=server.url)
+        before = len(server.asked)
         source.use(str(model))
         source.chat_format = ChatFormat("", stop_ids)
         samples = source.sample(chats, Sampling(**{"n": 2} | sampling), seed, Path("responses"))
@@ -385,7 +389,8 @@ def test_the_policy_must_be_listed_by_a_server_that_echoes_any_name(server, tmp_
             self.wfile.write(json.dumps({"data": models}).encode())
 
     (folder := tmp_path / "policy").mkdir()
-    server.RequestHandlerClass, server.replies = Listing, [YES | {"model": str(folder)}]
+    server.RequestHandlerClass = Listing
+    server.replies = [YES | {"model": str(folder)}]
     for stale in ({"id": "start"}, {"id": str(folder), "root": "start"}):
         models = [stale]
         with pytest.raises(ConfigError, match=r"lists \['start'\], not this stage's policy"):

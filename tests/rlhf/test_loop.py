@@ -118,12 +118,15 @@ def test_a_service_with_group_rewards_gets_whole_groups(train, monkeypatch):
         calls.append((chats, groups))
         return shorter_is_better(chats)
 
-    calls, rewards = [], {"own": {"model": True}, "brief": {"rule": {"relative_length": "full"}}}
+    calls = []
+    rewards = {"own": {"model": True}, "brief": {"rule": {"relative_length": "full"}}}
     plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
     monkeypatch.setattr(loop_run, "reward_plan", lambda *_: plan)
     monkeypatch.setattr(loop, "SCORING_BATCH_SIZE", 10)
     _, stage = train(score=lambda chats, rewards=None, **more: score(chats, **more))["raft"]
-    assert (stage["kept"], stage["n_unfinished"], stage["n_evaluated"]) == (-2, 6, 4)
+    assert stage["kept"] == -2
+    assert stage["n_unfinished"] == 6
+    assert stage["n_evaluated"] == 4
     sent = [(chats, groups) for chats, groups in calls if groups]
     assert [len(groups) for _, groups in sent] == [4, 12, 12, 4]
     for chats, groups in sent:
@@ -137,7 +140,8 @@ def test_transformed_rewards_drive_selection_and_are_saved_with_raw_ones(train):
     _, stage = train(raft={"transforms": [{"name": "clip", "parameters": {"low": -1}}]})["raft"]
     assert stage["kept"] == -10  # the first response wins a tie
     for row in read_lines(SAMPLES):
-        assert (row["rewards"], row["transformed_rewards"]) == ([-10, -2], [-1, -1])
+        assert row["rewards"] == [-10, -2]
+        assert row["transformed_rewards"] == [-1, -1]
 
 
 def test_row_fields_reach_the_rewards_and_components_are_saved_by_name(train):
@@ -193,11 +197,13 @@ def test_the_kl_is_the_log_ratio_to_the_initial_policy_in_plain_transformers(
         return samples
 
     del settings["generation"]
-    latest, sample = [], Policy.sample
+    latest = []
+    sample = Policy.sample
     sampling = STAGE["sampling"] | {"temperature": 0.8}
     with patch.object(Policy, "sample", record):
         stages = train(name, **{name: {"stages": 2, "sampling": sampling, section: {"lr": 1e-2}}})
-    trained, start = f"out/{name}/stage-002", settings["policy"]
+    trained = f"out/{name}/stage-002"
+    start = settings["policy"]
     ratios = [log_prob(trained, *one) - log_prob(start, *one) for one in latest]
     logged = [row["kl"] for row in read_lines(Path("out/log.jsonl"))]
     assert logged == [stage["kl"] for stage in stages[name]]
@@ -207,7 +213,8 @@ def test_the_kl_is_the_log_ratio_to_the_initial_policy_in_plain_transformers(
 
 def test_prompts_are_generated_where_no_file_is_named(train):
     _, stage = train(prompts="generated", evaluation=None, evaluation_prompts=2)["raft"]
-    assert (stage["n_kept"], stage["n_evaluated"]) == (6, 2)
+    assert stage["n_kept"] == 6
+    assert stage["n_evaluated"] == 2
 
 
 def test_an_unavailable_service_aborts_the_run_and_keeps_generated_responses(train):
@@ -281,7 +288,8 @@ def test_more_processes_than_gpus_are_rejected(train, monkeypatch):
 
 
 def test_an_earlier_releases_run_of_a_policy_with_its_base_eos_gets_a_warning(train, capsys):
-    policy, manifest = str(save_base_eos_policy(Path("policy"))), Path("out/raft/made_from.json")
+    policy = str(save_base_eos_policy(Path("policy")))
+    manifest = Path("out/raft/made_from.json")
     for i, is_earlier in enumerate((False, False, True, True)):
         if i == 2:
             manifest.write_text(manifest.read_text().replace("ends_turns", "unknown"))
@@ -524,9 +532,12 @@ def test_an_unfinished_stage_is_rescored_after_an_upgrade(
 
     with pytest.raises(KeyboardInterrupt):
         train_with_trl(until="step 2 of 3")
-    trainer, sft = {"processes": 1, "dtype": "float32"}, {"batch": 2, "epochs": 1, "lr": 1e-2}
+    trainer = {"processes": 1, "dtype": "float32"}
+    sft = {"batch": 2, "epochs": 1, "lr": 1e-2}
     before, after = train(score=upgraded, trainer=trainer, raft={"sft": sft})["raft"]
-    assert (before["scoring_version"], after["scoring_version"], after["kept"]) == (1, 2, kept)
+    assert before["scoring_version"] == 1
+    assert after["scoring_version"] == 2
+    assert after["kept"] == kept
     output = capsys.readouterr().out
     assert "up to stage 0 used scoring version 1" in output
     assert ("resumes after step 1" in output) == (sign == 1)
@@ -554,7 +565,8 @@ def test_a_pretrained_policy_gets_the_recipes_rate_unless_it_is_set_or_stored(
     train(name, **{name: {section: {"batch": 8}}})
     train(name, out="explicit", **{name: {section: {"lr": 3e-4}}})
     train(name, out="explicit")
-    assert (read_lr("out"), read_lr("explicit")) == (lr, 3e-4)
+    assert read_lr("out") == lr
+    assert read_lr("explicit") == 3e-4
 
 
 @pytest.mark.thorough
@@ -572,11 +584,13 @@ def test_a_config_built_in_python_gets_the_recipes_rates_too(tmp_path):
         ppo = restore_settings(config, "ppo", (), "an app", print).ppo
         return ppo.lr, ppo.value_lr
 
-    assert (choose(), choose(policy="org/model")) == ((2e-4, 1e-3), (1e-6, 1e-5))
+    assert choose() == (2e-4, 1e-3)
+    assert choose(policy="org/model") == (1e-6, 1e-5)
 
 
 def test_default_rates_are_plain_floats_and_stay_defaults_in_a_copy():
-    explicit, default = PpoConfig(lr=2e-4), PpoConfig()
+    explicit = PpoConfig(lr=2e-4)
+    default = PpoConfig()
     for duplicate in (copy.copy, copy.deepcopy, lambda one: pickle.loads(pickle.dumps(one))):
         assert type(default.lr) is type(duplicate(default).lr) is float
         chosen = [choose_learning_rates(duplicate(c), "", {}, print) for c in (explicit, default)]
@@ -651,7 +665,8 @@ def test_the_command_trains_a_run_and_a_control_per_seed(settings):
     settings.update(raft=STAGE, control=True, evaluation=None, evaluation_prompts=1)
     done = command("raft", settings, "--seed", "3", "--seed", "4")
     strict = command("raft", settings, "--strict")
-    assert (done.exit_code, strict.exit_code) == (1, 2)
+    assert done.exit_code == 1
+    assert strict.exit_code == 2
     assert all("line 8" in one.output for one in (done, strict))
     assert "control stage 1" in done.output
     for seed in (3, 4):

@@ -25,7 +25,8 @@ Path("test.jsonl").write_text("".join(held_out.read_text().splitlines(keepends=T
 def test_the_recipe_trains_and_reports_each_method_and_its_control(
     hub_model, small_policy, lone_env, tmp_path
 ):
-    recipe, out = shutil.copytree(RECIPE, tmp_path / "recipe"), tmp_path / "out"
+    recipe = shutil.copytree(RECIPE, tmp_path / "recipe")
+    out = tmp_path / "out"
     for path in recipe.glob("*.yaml"):
         config = yaml.safe_load(path.read_text()) | {"policy": str(small_policy)}
         config[path.stem] |= {"steps" if path.stem == "ppo" else "stages": 1, "prompts": 8}
@@ -42,7 +43,9 @@ def test_the_recipe_trains_and_reports_each_method_and_its_control(
     train, test = (
         {str(row) for row in read_lines(out / f"{name}.jsonl")} for name in ("train", "held_out")
     )
-    assert (len(train), len(test), train & test) == (64, 48, set())
+    assert len(train) == 64
+    assert len(test) == 48
+    assert train & test == set()
     for method in ("raft", "dpo", "ppo"):
         assert f"{method} minus its control: reward" in printed
         rows = json.loads((out / f"report/{method}.json").read_text())

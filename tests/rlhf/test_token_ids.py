@@ -182,5 +182,6 @@ def test_a_hub_policy_is_pinned_and_its_legacy_run_keeps_its_ids(tokenizer, begi
         make_legacy(f"run/{loop}", policy=[SMOLLM, "unknown"])
     ids, resumed = begin_raft(policy=SMOLLM, reward={"model": "out"})
     assert ids == strip_bos(tokenizer, PROMPT, add_generation_prompt=True)
-    assert (resumed["policy"], resumed["reward_settings"]["bos"]) == (manifest["policy"], "strip")
+    assert resumed["policy"] == manifest["policy"]
+    assert resumed["reward_settings"]["bos"] == "strip"
     assert "continues with those token ids" in capsys.readouterr().out

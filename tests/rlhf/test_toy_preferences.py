@@ -18,7 +18,8 @@ NUMBERS = {"one": 1, "two": 2, "three": 3, "four": 4}
 
 def is_right(kind, prompt, response):
     """Return whether a response follows its prompt's instruction."""
-    asked, said = " ".join(m["content"] for m in prompt), re.findall(r"\w+", response)
+    asked = " ".join(m["content"] for m in prompt)
+    said = re.findall(r"\w+", response)
     if kind in OPERATIONS:
         a, b = map(int, re.findall(r"\d+", asked))
         return int(said[-1]) == OPERATIONS[kind](*((b, a) if asked.startswith("Take") else (a, b)))

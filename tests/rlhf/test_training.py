@@ -74,7 +74,8 @@ def train(config, rows=None, **changes):
     config = replace(config, **changes)
     if rows is not None:
         write_lines(Path(config.train), rows)
-    run, messages = SimpleNamespace(config=config, out=Path(config.out), steps=[]), []
+    run = SimpleNamespace(config=config, out=Path(config.out), steps=[])
+    messages = []
 
     def watch(optimizer, *_):
         run.weights = optimizer.param_groups[0]["params"]
@@ -83,7 +84,8 @@ def train(config, rows=None, **changes):
         run.judged = train_reward_model(config, run.steps.append, messages.append)
     run.chats = [side for one in run.judged for side in (one.pair.chosen, one.pair.rejected)]
     run.rewards = [reward for one in run.judged for reward in (one.chosen, one.rejected)]
-    run.messages, run.log = "\n".join(messages), read_lines(run.out / "log.jsonl")
+    run.messages = "\n".join(messages)
+    run.log = read_lines(run.out / "log.jsonl")
     return run
 
 
@@ -111,7 +113,8 @@ def test_the_log_has_every_step_and_evaluation_and_is_plotted(finished):
     assert [row["step"] for row in finished.log if "evaluation" in row] == [2, 4, 5]
     right = sum(one.chosen > one.rejected for one in finished.judged)
     last = finished.log[-1]["evaluation"]
-    assert (last["accuracy"], list(last["by_kind"])) == (right / 3, ["", "é"])
+    assert last["accuracy"] == right / 3
+    assert list(last["by_kind"]) == ["", "é"]
     assert f"step 5  evaluation: {right} of 3" in finished.messages
     assert (finished.out / "training.png").read_bytes().startswith(b"\x89PNG")
     assert not (finished.out / ".pairs").exists()
@@ -134,7 +137,8 @@ def test_a_single_step_changes_the_weights_or_prints_a_warning(config, epochs, l
 @pytest.mark.thorough
 def test_a_finished_run_takes_no_step_until_it_is_given_more(config):
     first, again, longer = (train(config, max_steps=n) for n in (2, 2, 3))
-    assert (again.steps, again.rewards) == ([], pytest.approx(first.rewards, abs=1e-4))
+    assert again.steps == []
+    assert again.rewards == pytest.approx(first.rewards, abs=1e-4)
     assert f"{config.out} already finished 2 steps" in again.messages
     assert longer.messages.endswith(f"wrote {config.out}")
 
@@ -203,7 +207,8 @@ def test_evaluation_uses_mixed_precision_too(config):
 
 
 def test_an_invalid_row_is_reported_by_line_and_skipped_unless_strict(config):
-    good, rated = PAIRS[0], {"prompt": "Hi", "responses": ["a", "b"]}
+    good = PAIRS[0]
+    rated = {"prompt": "Hi", "responses": ["a", "b"]}
     broken = [
         ("{broken", "not JSON"),
         ({"prompt": "Hi", "chosen": "Hello!"}, ""),
@@ -347,7 +352,8 @@ def test_an_encoder_model_is_rejected(config, hub_model):
 def test_a_given_chat_template_is_trained_on_and_saved(config, chat_model):
     Path("chat.jinja").write_text("{% for m in messages %}{{ m.content }}<|eot_id|>{% endfor %}")
     run = train(config, model=chat_model, chat_template="chat.jinja", **ONLY_WARM_UP)
-    row, tokenizer = HELD_OUT[0], AutoTokenizer.from_pretrained(run.out)
+    row = HELD_OUT[0]
+    tokenizer = AutoTokenizer.from_pretrained(run.out)
     text = f"{row['prompt']}<|eot_id|>{row['chosen']}<|eot_id|>"
     assert tokenizer.decode(run.chats[0].input_ids) == text
     assert tokenizer.chat_template == Path("chat.jinja").read_text()
@@ -600,7 +606,8 @@ def test_two_processes_match_a_single_process(two_process_runs, config, name):
         rows = [row.get("evaluation", row) for row in read_lines(Path(out, "log.jsonl"))]
         return [row[key] for row in rows for key in row if key in COMPARED_METRICS]
 
-    one, two = train(two_process_runs[name], out=config.out).out, Path(two_process_runs[name].out)
+    one = train(two_process_runs[name], out=config.out).out
+    two = Path(two_process_runs[name].out)
     rel, near, weights = (0.03, 0.01, 0.05) if "in bfloat16" in name else (1e-3, 1e-5, 2e-4)
     assert figures(one) == pytest.approx(figures(two), rel=rel, abs=near)
     saved = [load_file(out / WEIGHTS) for out in (one, two)]

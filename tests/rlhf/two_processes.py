@@ -38,7 +38,8 @@ def sharding(config):
     )
     if config.mixed_precision != "no":
         plugin.set_mixed_precision(config.mixed_precision)
-    accelerator.state.distributed_type, accelerator.state.fsdp_plugin = DistributedType.FSDP, plugin
+    accelerator.state.distributed_type = DistributedType.FSDP
+    accelerator.state.fsdp_plugin = plugin
     PartialState().distributed_type = DistributedType.FSDP
     return accelerator
 

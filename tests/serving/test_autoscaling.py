@@ -15,12 +15,14 @@ from cluster.serving.autoscaling import TokenPolicy
 from cluster.serving.autoscaling.reports import WAITING_TOKENS_KEY
 from cluster.serving.batching.load_tracker import QueueState, make_autoscaling_stats
 
-A, B = Mock(unique_id="a"), Mock(unique_id="b")
+A = Mock(unique_id="a")
+B = Mock(unique_id="b")
 
 
 def report(tokens, rate=0.0, at=0.0, busy=0.0, batcher=A, on_cpu=False, calls=0):
     """Return a batcher's load reports at time `at` and 10 s earlier, with `tokens` pending."""
-    third, points = tokens // 3, {}
+    third = tokens // 3
+    points = {}
     state = QueueState(1, third, third, rate, waiting_tokens=tokens - 2 * third)
     for timestamp, forward_s in ((at - 10, 100), (at, 100 + 10 * busy)):
         for key, value in make_autoscaling_stats(state, forward_s, on_cpu, calls).items():
@@ -77,7 +79,8 @@ def test_the_target_is_zero_only_if_the_service_is_idle(load, current, wanted):
 
 @pytest.mark.parametrize(("running", "wanted"), [((A, B), 10), ((A,), 10), ((B,), 4)])
 def test_the_tokens_and_measured_rates_of_all_running_batchers_count(running, wanted):
-    first, second = report(1000, rate=100), report(1000, rate=300, batcher=B)
+    first = report(1000, rate=100)
+    second = report(1000, rate=300, batcher=B)
     both = {key: first[key] | second[key] for key in first}
     assert target(TokenPolicy(target_drain_s=1), both, running=running) == wanted
 

@@ -24,7 +24,8 @@ def burst(benchmark, pause_s, work_s=100):
 
 def trace(benchmark, jobs, policy=None, **options):
     """Return the result, and each second's target from the end of the first job's third step."""
-    scale, targets = policy or benchmark.make_policy(benchmark.AHEAD), []
+    scale = policy or benchmark.make_policy(benchmark.AHEAD)
+    targets = []
 
     def record(service):
         target = scale(service)
@@ -87,7 +88,8 @@ def test_replicas_are_ready_after_a_validation_and_stop_during_it(benchmark):
     steps = [burst(benchmark, pause_s, 60) for pause_s in (150, 150, 150, 250) * 4]
     result, targets = trace(benchmark, {"a": steps})
     assert result.max_wait_s <= 25
-    assert (set(targets[-250:-110]), set(targets[-80:])) == ({1}, {3})
+    assert set(targets[-250:-110]) == {1}
+    assert set(targets[-80:]) == {3}
 
 
 def test_streamed_steps_are_sized_by_their_arrivals_although_they_queue(benchmark):
@@ -124,7 +126,8 @@ def test_a_replica_is_released_only_if_its_node_leaves(benchmark, pause_s, min_r
 
 
 def test_the_replay_prints_the_costs_of_a_run_or_names_its_bad_cell(benchmark, tmp_path):
-    main, path = importlib.import_module("replay_runs").main, tmp_path / "run.csv"
+    main = importlib.import_module("replay_runs").main
+    path = tmp_path / "run.csv"
     path.write_text("# a note\ntokens,gen_s,train_s\n" + "1600000,20,10\n" * 6, "utf-8-sig")
     assert "| run | 1.6M | 30 s | 20.0 / 100 (2) |" in CliRunner().invoke(main, [str(path)]).output
     path.write_text("tokens,gen_s,train_s\n" + "1600000,500,100\n" * 6)

@@ -96,25 +96,30 @@ def test_minor_bursts_are_not_steps_but_extend_their_tail():
     bursts = steps(600, 600, 600)
     minor = [Burst(0, b.end + s, b.end + s, 10) for b in bursts for s in (30, 60, 580)]
     job = make_forecast(bursts + minor)
-    assert (job.rhythm.period_s, job.rhythm.pause_s, job.estimate_replicas(25)) == (620, 600, 4)
+    assert job.rhythm.period_s == 620
+    assert job.rhythm.pause_s == 600
+    assert job.estimate_replicas(25) == 4
     assert 80 <= job.rhythm.tail_s <= 100
 
 
 def test_outages_do_not_hold_replicas_in_later_pauses():
     bursts = steps(150, 7200, 150, 150, 10_000, 150, 150, 150)
     rhythm = make_forecast([*bursts, Burst(0, 5000, 5000, 10)]).rhythm
-    assert (rhythm.max_pause_s, rhythm.tail_s) == (255, 0)
+    assert rhythm.max_pause_s == 255
+    assert rhythm.tail_s == 0
 
 
 def test_the_record_of_an_earlier_release_is_restored():
     bursts = [[i, 620 * i, 620 * i + 20, 4000, 0, 100, 20, 0] for i in range(3)]
-    usage, history = [60, 900, 300], History()
+    usage = [60, 900, 300]
+    history = History()
     jobs = {"a": [{"x": bursts}, usage]}
     history.observe_replicas(1, 0, now=1298)  # Serve is still recovering this replica.
     history.restore({"jobs": jobs, "starts": [70], "usage": usage, "forward_s": {"x": 300}})
     history.observe_replicas(1, 1, now=1300)
     summary = summarize(history, 1, "why", 1, now=1300)
-    assert (summary.start_s, summary.jobs) == (70, {"a": JobSummary(620, 560, 20, 60, 902, 300)})
+    assert summary.start_s == 70
+    assert summary.jobs == {"a": JobSummary(620, 560, 20, 60, 902, 300)}
 
 
 def test_the_parts_of_a_step_on_several_batchers_are_one_step():
@@ -123,11 +128,13 @@ def test_the_parts_of_a_step_on_several_batchers_are_one_step():
         later = replace(burst, start=burst.start + 1)
         observe(history, burst.end, {("x", "a"): burst, ("y", "a"): later})
     job = history.forecasts["a"]
-    assert (job.rhythm.period_s, job.estimate_replicas(25)) == (620, 8)
+    assert job.rhythm.period_s == 620
+    assert job.estimate_replicas(25) == 8
 
 
 def test_the_rhythm_survives_a_batcher_that_dies_during_a_step():
-    history, (*earlier, last) = History(), steps(600, 600, 600)
+    history = History()
+    *earlier, last = steps(600, 600, 600)
     for burst in (*earlier, replace(last, end=last.start + 5, pending_tokens=3000, work_s=25)):
         observe(history, burst.end, {("old", "a"): burst})
     observe(history, last.end, {("new", "a"): replace(last, number=0, start=last.start + 9)})
@@ -137,7 +144,8 @@ def test_the_rhythm_survives_a_batcher_that_dies_during_a_step():
 
 
 def test_the_bursts_of_replaced_batchers_are_forgotten():
-    history, record_sizes = History(), []
+    history = History()
+    record_sizes = []
     for i, burst in enumerate(steps(*[600] * 120)):
         observe(history, burst.end, {(f"batcher-{i}", "a"): burst})
         record_sizes.append(len(json.dumps(history.to_record())))
@@ -151,11 +159,13 @@ def test_much_smaller_steps_get_a_rhythm_of_their_own():
     later = steps(*[200] * 9, start=large[-1].end + 200)
     small = [replace(burst, tokens=400, work_s=10) for burst in later]
     job = make_forecast(large + small)
-    assert (job.rhythm.period_s, job.estimate_replicas(10)) == (220, 1)
+    assert job.rhythm.period_s == 220
+    assert job.estimate_replicas(10) == 1
 
 
 def test_the_start_time_is_that_of_a_scale_ups_slowest_replica_without_one_outlier():
-    timer, now = StartTimer(), 0
+    timer = StartTimer()
+    now = 0
     for slowest_s, expected_s in ((900, 900), (70, 70), (80, 80), (30, 80)):
         for target, running, later_s in (
             (1, 1, 100),
@@ -192,7 +202,8 @@ def test_a_replica_that_is_only_updated_is_no_sample():
 
 
 def test_a_step_whose_end_was_missed_does_not_stay_in_progress():
-    history, [burst] = History(), steps()
+    history = History()
+    [burst] = steps()
     observe(history, 20, {("x", "a"): replace(burst, pending_tokens=1)})
     observe(history, 500, {("x", "b"): burst})
     assert not history.forecasts["a"].step.is_open(500)
@@ -209,7 +220,8 @@ def test_the_summary_counts_each_report_once_and_survives_a_restart():
     restored.restore(json.loads(json.dumps(history.to_record())))
     summary = summarize(restored, 5, "why", gpus_per_replica=2, now=1300)
     assert summary.jobs == {"a": JobSummary(620, 560, 20, 60, 2 * 5 * 1240, 600)}
-    assert (summary.gpu_s_held, summary.gpu_s_used) == (2 * 5 * 1240, 600)
+    assert summary.gpu_s_held == 2 * 5 * 1240
+    assert summary.gpu_s_used == 600
     record_summary(summary, sink := Mock())
     assert tuple(call.args[0] for call in sink.record.call_args_list) == AUTOSCALING_METRICS
     assert summarize(restored, 5, "why", 2, now=2400).jobs["a"].next_burst_s is None
@@ -235,7 +247,8 @@ def test_the_gpus_of_a_trainer_that_has_exited_are_taken_only_for_queued_work():
         running = min(5, 8 - held)
         gpus.observe(8, held, 8 - held - running, now)
         replicas = Replicas(5, running, (), 60, gpus.find_room(1, running))
-        load, settings = QueueLoad(backlog_s, 1, 0), Settings(25, 5, 8, 10, 300)
+        load = QueueLoad(backlog_s, 1, 0)
+        settings = Settings(25, 5, 8, 10, 300)
         return decide(now, load, {}, replicas, settings, Reaction(5)).target
 
     gpus = SpareGpus()

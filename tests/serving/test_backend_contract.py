@@ -136,9 +136,13 @@ def test_rewards_are_the_raw_logits_of_transformers(service, expect, folder, htt
 
 
 def test_scores_and_the_model_state_their_origin(service, folder):
-    info, (score,) = service.model(), service.score(SEQUENCES[:1])
-    assert (score.model, score.revision) == (str(folder / "base"), info.revision)
-    assert (score.numerics, info.numerics, score.n_tokens) == ("fast", "fast", 301)
+    info = service.model()
+    (score,) = service.score(SEQUENCES[:1])
+    assert score.model == str(folder / "base")
+    assert score.revision == info.revision
+    assert score.numerics == "fast"
+    assert info.numerics == "fast"
+    assert score.n_tokens == 301
     assert ("vLLM" in info.hardware) == ("vLLM" in info.execution_plan) == bool(VLLM_PYTHON)
 
 

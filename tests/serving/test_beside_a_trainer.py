@@ -26,7 +26,8 @@ pytestmark = pytest.mark.ray
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 APP = "sleeper"
-BODY, HEAD = np.ones((2, 3), np.float32), torch.ones(1, 2, dtype=torch.bfloat16)
+BODY = np.ones((2, 3), np.float32)
+HEAD = torch.ones(1, 2, dtype=torch.bfloat16)
 ALL_TENSORS = {"model.weight": BODY, "score.weight": HEAD}
 
 
@@ -98,10 +99,12 @@ def test_calls_wait_between_the_sleep_and_wake_commands(trainer, ledger, ray_clu
     ledger.submit(6)
     assert "is asleep" in CliRunner().invoke(main, f"sleep --level={level} {options} {APP}").output
     check_waiting(ledger.submit(6))
-    assert (trainer.is_sleeping(), snapshot(APP).queue.asleep) == (True, level)
+    assert trainer.is_sleeping() is True
+    assert snapshot(APP).queue.asleep == level
     assert "is awake" in CliRunner().invoke(main, f"wake {options} {APP}").output
     ledger.check(*revisions())
-    assert (trainer.is_sleeping(), snapshot(APP).queue.asleep) == (False, 0)
+    assert trainer.is_sleeping() is False
+    assert snapshot(APP).queue.asleep == 0
 
 
 def test_the_service_stays_asleep_when_its_processes_are_replaced(trainer):
@@ -127,14 +130,16 @@ def test_http_sleep_routes_match_vllm_and_errors_mention_sleep(trainer, http):
     late = {"conversations": [{"ids": [5]}], "deadline_s": 0.2}
     for body, code in ((long, "overloaded"), (late, "deadline_exceeded")):
         error = http.post("/v1/score", json=body).json()["results"][0]["error"]
-        assert (error["code"], "the application is asleep" in error["message"]) == (code, True)
+        assert error["code"] == code
+        assert "the application is asleep" in error["message"]
     assert http.post("/wake_up").status_code == 200
     assert http.get("/is_sleeping").json() == {"is_sleeping": False}
     assert ray.get(waiting)[0].revision in revisions()
 
 
 def test_new_weights_serve_from_the_next_batch_on_and_after_a_restart(trainer, ledger):
-    before, earlier = revisions(), Ledger(trainer.client)
+    before = revisions()
+    earlier = Ledger(trainer.client)
     earlier.submit(12)
     trainer.update_weights(ALL_TENSORS, "v2")
     ledger.submit(6)

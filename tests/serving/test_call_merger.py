@@ -21,7 +21,9 @@ class Service:
     """
 
     def __init__(self, is_open=True):
-        self.requests, self.options, self.n_pending = [], [], 0
+        self.requests = []
+        self.options = []
+        self.n_pending = 0
         self.is_open = asyncio.Event()
         if is_open:
             self.is_open.set()
@@ -68,7 +70,8 @@ async def test_only_small_calls_with_equal_options_are_merged():
 
 
 async def test_a_request_ends_no_call_early_and_none_much_later():
-    service, now = Service(), time.monotonic()
+    service = Service()
+    now = time.monotonic()
     limits_s = [0.01 * 1.003**n for n in range(3000)]
     await asyncio.gather(*(service.call(n, deadline_s=s) for n, s in enumerate(limits_s)))
     assert len(service.requests) < len(limits_s) / 5
@@ -80,14 +83,17 @@ async def test_a_request_ends_no_call_early_and_none_much_later():
 async def test_each_call_gets_its_own_error():
     service = Service()
     _, [score, error] = await asyncio.gather(service.call(5, 6), service.call(1, -1))
-    assert (score, error.message, error.item) == (made_score(1), "-1", 1)
+    assert score == made_score(1)
+    assert error.message == "-1"
+    assert error.item == 1
     results = await asyncio.gather(*map(service.call, (1, TypeError(), 2)), return_exceptions=True)
     assert list(map(type, results)) == [list, TypeError, list]
     assert sum(1 in numbers for numbers in service.requests[1:]) == 1, "it had its result"
 
 
 async def test_an_outage_is_waited_for_once():
-    service, error = Service(), NotReady("gave up")
+    service = Service()
+    error = NotReady("gave up")
     calls = map(service.call, (1, error, 2))
     assert await asyncio.gather(*calls, return_exceptions=True) == [[made_score(1)], error, error]
     assert len(service.requests) == 1
@@ -95,7 +101,8 @@ async def test_an_outage_is_waited_for_once():
 
 @pytest.mark.parametrize("n_slow", [0, 3, 100])
 async def test_calls_in_turn_wait_for_no_timer_even_behind_slow_ones(n_slow):
-    service, slow = Service(is_open=False), []
+    service = Service(is_open=False)
+    slow = []
     for n in range(n_slow):
         slow.append(service.call(n))
         await asyncio.sleep(5)
@@ -124,7 +131,8 @@ async def test_a_backlog_reaches_a_busy_service_and_leaves_it_if_cancelled(n):
 
 
 async def test_calls_that_trickle_in_during_a_cold_start_take_few_requests():
-    service, calls = Service(is_open=False), []
+    service = Service(is_open=False)
+    calls = []
     for n in range(3000):
         calls.append(service.call(n))
         await asyncio.sleep(0.1)

@@ -49,7 +49,8 @@ def test_clock_skew_never_makes_a_deadline_early_and_delays_it_only_slightly(
 
 @pytest.mark.usefixtures("virtual_time")
 def test_resending_a_deadline_does_not_extend_it(monkeypatch):
-    now, wall = time.monotonic(), time.time()
+    now = time.monotonic()
+    wall = time.time()
     monkeypatch.setattr(time, "time", lambda: wall)
     assert decode_deadline(Deadline.from_monotonic(now + 20.0)) == pytest.approx(now + 20.0)
     assert decode_deadline(wall + 20.0) == pytest.approx(now + 20.0)

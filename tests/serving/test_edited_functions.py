@@ -33,12 +33,15 @@ def f(completions, bonus=(0,), **_):
         raise ConnectionRefusedError
     return [{} + len(completions[0]) % 7 + bonus[0]]
 """
-CHAT, SANDBOX = ("Q", "7 chars"), ("Q", "sandbox")
+CHAT = ("Q", "7 chars")
+SANDBOX = ("Q", "sandbox")
 
 
 class Service:
     def __init__(self, folder, address, port, model):
-        self.folder, self.file, self.address = folder, folder / "reward.py", address
+        self.folder = folder
+        self.file = folder / "reward.py"
+        self.address = address
         self.url = f"http://127.0.0.1:{port}/{APP}"
         args = {
             "engine": {"model": model, "device": "cpu"},
@@ -87,7 +90,8 @@ def service(ray_cluster, http_port, byte_tokenizer, tmp_path_factory):
 
 @pytest.mark.core
 def test_only_serve_takes_an_edit(service, caplog):
-    models, before = list_replicas("Replica"), service.list_rewards()
+    models = list_replicas("Replica")
+    before = service.list_rewards()
     assert "SyntaxError" in service.serve("(", status=2)
     for name in (killed := list_replicas("Rewards")):
         ray.kill(find_serve_actor(name))
@@ -98,7 +102,8 @@ def test_only_serve_takes_an_edit(service, caplog):
     assert caplog.text.count(f"an earlier version of {service.file}") == 2
     until(lambda: "an earlier version of" in service.read_status())
     service.serve(20)
-    assert (service.list_rewards(), list_replicas("Replica")) == ({20}, models)
+    assert service.list_rewards() == {20}
+    assert list_replicas("Replica") == models
     until(lambda: "an earlier version of" not in service.read_status())
 
 

@@ -27,7 +27,9 @@ from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
 
-APP, POLICY, MODEL = "entries", "gptoss", "qwen3"
+APP = "entries"
+POLICY = "gptoss"
+MODEL = "qwen3"
 KINDS = ("plain", "system", "multi-turn", "reasoning", "cut off")
 REWARDS = {"quality": {"model": True}, "seen": {"call": "support.response_hash:hash_response"}}
 OWN_TEMPLATE = (
@@ -76,7 +78,8 @@ def deploy_app(ray_cluster, configure, http_port):
 
 def list_hook_rewards(prompt, response, tools):
     """Yield the total reward of each hook that can send an untemplated prompt with these tools."""
-    completion, columns = [answer(response)], {"tools": [tools]} if tools else {}
+    completion = [answer(response)]
+    columns = {"tools": [tools]} if tools else {}
     yield ms_swift.RewardCluster()([response], [[*prompt, *completion]], **columns)[0]
     state = {"tool_defs": tools}
     yield asyncio.run(verifiers.reward_func(-9.0)(prompt, completion, state=state))
@@ -90,17 +93,22 @@ def list_hook_rewards(prompt, response, tools):
 
 
 def test_every_entry_point_reads_a_rollout_alike(deploy_app, engine, tmp_path, monkeypatch):
-    url, tokenizer = deploy_app(engine), make_tokenizer(MODEL)
+    url = deploy_app(engine)
+    tokenizer = make_tokenizer(MODEL)
     monkeypatch.setenv("REWARD_CLUSTER_URL", url)
     service.hook_service.cache_clear()
-    sent, chats, rows = [], [], []
+    sent = []
+    chats = []
+    rows = []
     for kind, tools in product(KINDS, ((), TOOLS)):
         prompt, response, _ = generate(POLICY, kind)
         chat = ChatWithTools(ROLLOUTS[kind].messages, tools)
-        before, total = chat.messages[:-1], sum(expect(tokenizer, chat))
+        before = chat.messages[:-1]
+        total = sum(expect(tokenizer, chat))
         forms = [chat, ChatWithTools((before, response), tools)]
         forms += [] if tools else [(before, response), (prompt, response), prompt + response]
-        sent, chats = sent + forms, chats + [chat] * len(forms)
+        sent = sent + forms
+        chats = chats + [chat] * len(forms)
         rows.append(({"prompt": before, "response": response, "tools": [*tools]}, total))
         by_hooks = [*list_hook_rewards(before, response, [*tools])]
         if not tools:

@@ -42,8 +42,11 @@ class Service:
     """An application on two nodes. Tests share it, and it is deployed again after `close`."""
 
     def __init__(self, cluster, configure):
-        self.cluster, self.configure = cluster, configure
-        self.stack, self.node, self.client = contextlib.ExitStack(), None, None
+        self.cluster = cluster
+        self.configure = configure
+        self.stack = contextlib.ExitStack()
+        self.node = None
+        self.client = None
 
     def open(self):
         if self.client is None:
@@ -94,7 +97,8 @@ def http(http_port):
 @contextlib.contextmanager
 def load(client):
     """Keep six calls in flight around a failure, then check that every reward is correct."""
-    ledger, stop = Ledger(client), threading.Event()
+    ledger = Ledger(client)
+    stop = threading.Event()
 
     def keep_calling(_):
         while not stop.is_set():
@@ -150,7 +154,8 @@ def test_only_the_poison_request_fails_when_two_batchers_share_the_replicas(clie
     with load(client):
         answer = get(client.score.remote([*good[:2], [POISON, 1, 2], *good[2:]]))
     failed = answer.pop(2)
-    assert (type(failed), failed.item) == (ScoringFailed, 2)
+    assert type(failed) is ScoringFailed
+    assert failed.item == 2
     assert [item.reward for item in answer] == [fake_reward(ids, "r1") for ids in good]
     until(lambda: replaced("Replica", ()))
 
@@ -189,12 +194,14 @@ def test_status_reports_frozen_processes_including_the_controller(client, monkey
     monkeypatch.setattr(ray_session, "CONTROLLER_TIMEOUT_S", 0.5)
     with frozen(*pids("controller")):
         now = snapshot(APP)
-    assert (now.status, now.serves) == ("UNKNOWN", False)
+    assert now.status == "UNKNOWN"
+    assert now.serves is False
     assert "controller has not responded" in now.message
 
 
 def test_with_every_replica_frozen_the_service_is_not_ready_and_recovers(client, http):
-    ledger, (first, second) = Ledger(client), pids("Replica")
+    ledger = Ledger(client)
+    first, second = pids("Replica")
     with frozen(first), frozen(second):
         until(lambda: http.get("/readyz").status_code == 503)
         ledger.submit(1)

@@ -45,7 +45,8 @@ def write_config(folder, model, port, **judge_settings):
     config = yaml.safe_load((RECIPES / "rubric.yaml").read_text())
     config["http_options"]["port"] = port
     reward, judge = (app["args"] for app in config["applications"])
-    reward["engine"]["model"], judge["engine"]["model"] = "tiny", str(model)
+    reward["engine"]["model"] = "tiny"
+    judge["engine"]["model"] = str(model)
     reward["rewards"]["rubric"]["judge"] |= judge_settings
     (path := folder / "config.yaml").write_text(yaml.safe_dump(config))
     return path
@@ -62,7 +63,8 @@ def find_ray_address(folder):
 
 
 def test_both_clients_get_the_verdicts_of_an_engine_in_this_process(model, lone_env, tmp_path):
-    port, engine = free_port(), load_engine(model, head="judge")
+    port = free_port()
+    engine = load_engine(model, head="judge")
     arguments = ["run", write_config(tmp_path, model, port)]
     with started(arguments, lone_env, tmp_path / "log", says="Submitted deploy", program=SERVE):
         env = lone_env | {"RAY_ADDRESS": find_ray_address(lone_env["RAY_TMPDIR"])}
@@ -70,7 +72,8 @@ def test_both_clients_get_the_verdicts_of_an_engine_in_this_process(model, lone_
         with HttpClient(f"http://127.0.0.1:{port}", patience_s=TEST_TIMEOUT_S) as client:
             over_http = client.score(CHATS, **OPTIONS)
             [single] = client.score(CHATS[:1], fields=OPTIONS["fields"][:1])
-            usage, url = {}, f"{client.url}/v1/status"
+            usage = {}
+            url = f"{client.url}/v1/status"
 
             def has_usage():
                 usage.update(httpx.get(url, timeout=TEST_TIMEOUT_S).json()["usage"])
@@ -104,10 +107,8 @@ def test_a_label_of_several_tokens_stops_the_deployment(model, lone_env, tmp_pat
 @pytest.mark.slow
 def test_a_model_that_writes_a_tag_first_stops_the_deployment(model, lone_env, tmp_path):
     folder = shutil.copytree(model, tmp_path / "tagging")
-    weights, tokenizer = (
-        load_file(model / "model.safetensors"),
-        AutoTokenizer.from_pretrained(model),
-    )
+    weights = load_file(model / "model.safetensors")
+    tokenizer = AutoTokenizer.from_pretrained(model)
     weights["model.embed_tokens.weight"][:, 0] = 100  # Every hidden state points one way.
     weights["lm_head.weight"][tokenizer.convert_tokens_to_ids("<extra_0>"), 0] = 10
     save_file(weights, folder / "model.safetensors", {"format": "pt"})

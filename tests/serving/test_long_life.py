@@ -51,7 +51,8 @@ def find_replica(app):
 
 def list_lasting_series(text):
     """Return the series that contain `text`, except gauges, which Ray drops with their process."""
-    found, is_gauge = [], False
+    found = []
+    is_gauge = False
     for node in (each for each in ray.nodes() if each["Alive"]):
         url = f"http://127.0.0.1:{node['MetricsExportPort']}/metrics"
         for line in httpx.get(url, timeout=TEST_TIMEOUT_S).text.splitlines():
@@ -66,10 +67,8 @@ def list_lasting_series(text):
 def test_only_the_setting_keeps_replicas_and_jobs_from_leaving_series(
     ray_cluster, configure, serve_counters
 ):
-    app, config = (
-        f"counters-{serve_counters}",
-        configure(metrics={"serve_counters": serve_counters}),
-    )
+    app = f"counters-{serve_counters}"
+    config = configure(metrics={"serve_counters": serve_counters})
 
     def make_backend(engine):
         return CachingBackend(engine, config.replica.fake_gpu)
@@ -133,7 +132,8 @@ def test_the_named_actor_exits_only_once_serve_confirms_that_the_application_is_
 
     def miss_all_heartbeats(_):
         module = sys.modules["cluster.serving.client.service_client"]
-        ask_serve, module.n_checks = module.list_applications, 0
+        ask_serve = module.list_applications
+        module.n_checks = 0
 
         def ask_after_an_outage():
             module.n_checks += 1
@@ -141,7 +141,8 @@ def test_the_named_actor_exits_only_once_serve_confirms_that_the_application_is_
                 raise ConnectionError("the head is restarting")
             return ask_serve()
 
-        module.list_applications, module.IDLE_TIMEOUT_S = ask_after_an_outage, 0.0
+        module.list_applications = ask_after_an_outage
+        module.IDLE_TIMEOUT_S = 0.0
 
     def has_exited():
         time.sleep(0.5)

@@ -35,7 +35,8 @@ def test_a_replica_gets_a_new_argument_only_from_the_new_setting(monkeypatch, co
     monkeypatch.setattr(ray, "cluster_resources", dict)
     config = ClusterConfig(metrics=MetricsConfig(serve_counters=counters))
     bound = app._bind_replicas(config, None, {}, None)._bound_deployment
-    assert (len(bound.init_args), bound.init_kwargs) == (4, added)
+    assert len(bound.init_args) == 4
+    assert bound.init_kwargs == added
 
 
 @pytest.mark.parametrize(("most", "n_warnings"), [("8", 1), ("1", 0), (None, 0), ("many", 0)])

@@ -25,7 +25,9 @@ from cluster.integrations import verl as verl_hook
 from cluster.rewards.media import log_unseen_media
 
 pytestmark = pytest.mark.ray
-APP, QUESTION, FAILED = "media", "Which colour?", -77.0
+APP = "media"
+QUESTION = "Which colour?"
+FAILED = -77.0
 RED, BLUE = (Image.new("RGB", (8, 8), colour) for colour in ("red", "blue"))
 IMAGE = "<|vision_start|><|image_pad|><|vision_end|>"
 TEMPLATED = "<|im_start|>user\n{}Which colour?<|im_end|>\n<|im_start|>assistant\n"
@@ -103,8 +105,10 @@ def hooks(url, monkeypatch, caplog):
 
 def score(hook, image, use, text="red"):
     """Call a hook with an image, in the form in which its trainer hands that over."""
-    row, answer = {"use": use, "answer": "red"}, [{"role": "assistant", "content": text}]
-    settings, columns = {"fields": list(row), "failed": FAILED}, {k: [v] for k, v in row.items()}
+    row = {"use": use, "answer": "red"}
+    answer = [{"role": "assistant", "content": text}]
+    settings = {"fields": list(row), "failed": FAILED}
+    columns = {k: [v] for k, v in row.items()}
     match hook:
         case "trl":
             return trl.reward_func(**settings)([prompt(image)], [answer], **columns)[0]
@@ -146,7 +150,8 @@ def test_every_hook_follows_the_media_setting(hook, judge):
 
 
 def test_a_refusal_precedes_all_work_and_costs_only_its_sample(client, judge):
-    chats, n_requests = [(prompt(RED), "a"), (prompt(), "b")], len(judge.asked)
+    chats = [(prompt(RED), "a"), (prompt(), "b")]
+    n_requests = len(judge.asked)
     refused, scored = client.score(chats, rewards=["text", "model"])
     assert type(refused) is InvalidInput
     assert not refused.sample_fault
@@ -175,7 +180,8 @@ def test_every_source_of_an_image_reaches_the_judge(client, tmp_path):
 
 def test_async_calls_and_streams_over_ray_send_images(url):
     async def run():
-        client, chats = AsyncRewardService(APP), [(prompt(BLUE), "red")]
+        client = AsyncRewardService(APP)
+        chats = [(prompt(BLUE), "red")]
         streamed = [each async for _, each in client.stream(chats, rewards=["seeing"])]
         return streamed + await client.score(chats, rewards=["seeing"])
 
@@ -207,7 +213,8 @@ def test_images_that_cannot_be_shown_fail_only_their_samples(client, tmp_path):
 def test_the_service_opens_no_path_and_limits_images(url, judge, tmp_path):
     (path := tmp_path / "image.png").write_bytes(to_png(RED))
     cases = [[str(path)], [f"{judge.url}/a.png"], [to_part(RED)] * 33, [to_part(BLUE)]]
-    chats, n_requests = [(prompt(*parts), "unopened") for parts in cases], len(judge.asked)
+    chats = [(prompt(*parts), "unopened") for parts in cases]
+    n_requests = len(judge.asked)
     items = [{"prompt": messages, "response": response} for messages, response in chats]
     body = {"conversations": items, "rewards": ["seeing"]}
     *failed, scored = httpx.post(f"{url}/v1/score", json=body, timeout=60).json()["results"]
@@ -222,7 +229,8 @@ def test_the_service_opens_no_path_and_limits_images(url, judge, tmp_path):
 
 def test_a_request_has_each_image_once_and_only_for_a_judge(url):
     noise = np.random.default_rng(0).integers(0, 255, (64, 64, 3), np.uint8)
-    chats, bodies = [(prompt(Image.fromarray(noise)), str(i)) for i in range(4)], []
+    chats = [(prompt(Image.fromarray(noise)), str(i)) for i in range(4)]
+    bodies = []
     events = {"request": [lambda request: bodies.append(request.content)]}
     with HttpClient(client=httpx.Client(base_url=url, event_hooks=events, timeout=60)) as client:
         assert [s.reward for s in client.score(chats, rewards=["seeing"])] == [2] * 4

@@ -59,7 +59,10 @@ def test_a_batch_records_its_fill_and_prefix_savings(sink, exported):
     expected = {"scored_tokens": 400, "scored_items": 2, "forward_seconds": 0.25, "mean": 1.5}
     assert exported.items() >= expected.items()
     totals = serving.totals
-    assert (totals.batches, totals.items, totals.tokens, totals.saved_tokens) == (2, 2, 400, 300)
+    assert totals.batches == 2
+    assert totals.items == 2
+    assert totals.tokens == 400
+    assert totals.saved_tokens == 300
 
 
 def test_each_component_records_its_distribution_and_correlations(sink, exported):
@@ -90,7 +93,9 @@ def test_gauges_are_refreshed_without_counting_anything_twice(sink, exported):
 
 
 def test_the_distribution_covers_8192_rewards_and_is_updated_once_a_second(sink, exported):
-    now, seen, rng = 0, [], np.random.default_rng(0)
+    now = 0
+    seen = []
+    rng = np.random.default_rng(0)
     serving = metrics.ServingMetrics(sink, lambda: now)
     for n in (1, 8190, 1, 20_000, 3000, 8192, 7):
         now += 1
@@ -116,7 +121,8 @@ def test_prefix_cache_counters_keep_increasing_across_weight_changes(sink, expor
 
 
 def test_the_batcher_counts_the_cache_use_of_a_replica_that_exports_no_counters(sink, exported):
-    prompts, batcher = metrics.PrefixCacheMetrics(sink, False), metrics.ServingMetrics(sink)
+    prompts = metrics.PrefixCacheMetrics(sink, False)
+    batcher = metrics.ServingMetrics(sink)
     totals = (1, 2, 10), (4, 2, 40), (0, 1, 0)
     increases = [prompts.record(PromptCacheStats(*each, bytes=100)) for each in totals]
     assert dict(exported) == {"prompt_cache_bytes": 100}
@@ -136,5 +142,7 @@ def test_an_event_reads_as_text_and_keeps_its_fields_in_rays_json(caplog):
     assert done.getMessage() == "batch_done items=3 seconds=0.1235"
     assert lost.getMessage() == "device_lost node=a"
     encoded = json.loads(JSONFormatter().format(done))
-    assert (encoded["event"], encoded["items"], encoded["seconds"]) == ("batch_done", 3, 0.123456)
+    assert encoded["event"] == "batch_done"
+    assert encoded["items"] == 3
+    assert encoded["seconds"] == 0.123456
     assert "route" not in encoded

@@ -26,7 +26,8 @@ from cluster.serving.telemetry.metric_definitions import (
 )
 
 OPS = Path(__file__).resolve().parents[2] / "ops"
-RULES, DASHBOARD = OPS / "prometheus/rules.yaml", (OPS / "grafana/dashboard.json").read_text()
+RULES = OPS / "prometheus/rules.yaml"
+DASHBOARD = (OPS / "grafana/dashboard.json").read_text()
 ALERTS = yaml.safe_load(RULES.read_text())["groups"][0]["rules"]
 [SCRAPE_JOB] = yaml.safe_load(
     re.search(r"(?s)```yaml\n(scrape_configs:.*?)```", (OPS / "docs/deployment.md").read_text())[1]
@@ -135,7 +136,8 @@ def prometheus(request, ray_cluster, http_port, tmp_path):
     job = {"job_name": "ray", "scrape_interval": SCRAPE_INTERVAL}
     job["static_configs"] = [{"targets": targets}]
     (tmp_path / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
-    address, log = f"127.0.0.1:{free_port()}", tmp_path / "log"
+    address = f"127.0.0.1:{free_port()}"
+    log = tmp_path / "log"
     files = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
     command = ["prometheus", *files, f"--web.listen-address={address}"]
     with log.open("w") as stderr, subprocess.Popen(command, cwd=tmp_path, stderr=stderr) as process:

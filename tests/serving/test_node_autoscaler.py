@@ -37,7 +37,9 @@ def check(monkeypatch):
 @contextmanager
 def training(check):
     """Run steps during the block. In their own thread, the pauses do not depend on the checks."""
-    client, rng, stop = connect(), np.random.default_rng(0), threading.Event()
+    client = connect()
+    rng = np.random.default_rng(0)
+    stop = threading.Event()
 
     def train():
         while not stop.is_set():

@@ -39,7 +39,8 @@ from cluster.serving.reward_functions import Rewards
 from cluster.serving.status.status import snapshot
 from cluster.types import SCORING_VERSION, Component, Encoding, Step
 
-APP, EXACT = "several", {"rule": {"exact": {}}}
+APP = "several"
+EXACT = {"rule": {"exact": {}}}
 CHATS = [("What is 2 + 2?", "4"), ("What is 2 + 2?", "Five, surely.")]
 
 
@@ -76,13 +77,18 @@ def test_a_skipped_judge_adds_nothing_and_gets_no_request(deploy_with):
         deploy_with(correct=EXACT, second=second)
         with client_of(APP) as actor:
             right, wrong = scored(actor, fields=[{"answer": "4"}] * 2)
-    assert (right.reward, right.unrouted, "second" in right.components) == (1, ("second",), False)
-    assert (wrong.reward, wrong.unrouted, len(judge.asked)) == (7, (), 1)
+    assert right.reward == 1
+    assert right.unrouted == ("second",)
+    assert "second" not in right.components
+    assert wrong.reward == 7
+    assert wrong.unrouted == ()
+    assert len(judge.asked) == 1
 
 
 @pytest.mark.ray
 def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, client, http_port):
-    fields, url = [{"answer": "4"}, {"answer": "4", "do": "die"}], f"http://127.0.0.1:{http_port}"
+    fields = [{"answer": "4"}, {"answer": "4", "do": "die"}]
+    url = f"http://127.0.0.1:{http_port}"
     with judge_server() as judge:
         deploy_with(
             other={"app": plain_app, "weight": 0},
@@ -92,21 +98,25 @@ def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, clie
             style={"judge": {"url": judge.url}},
         )
         with client_of(APP) as actor, HttpClient(f"{url}/{APP}") as http:
-            (good, bad), over_http = scored(actor, fields=fields), http.score(CHATS, fields=fields)
+            good, bad = scored(actor, fields=fields)
+            over_http = http.score(CHATS, fields=fields)
             chosen, _ = http.score(CHATS, fields=fields, rewards={"correct": 2})
             stages = serve.get_deployment_handle("Rewards", APP).progress.remote().result()
             until(lambda: read_progress(actor)["idle_s"] < math.inf)
     assert {
         name for name, (idle_s, cause) in stages.items() if idle_s < math.inf and not cause
     } == {"correct", "own", "style"}
-    assert (good.reward, bad.code, bad.item) == (10 + 1 + 7, "scoring_failed", 1)
+    assert good.reward == 10 + 1 + 7
+    assert bad.code == "scoring_failed"
+    assert bad.item == 1
     assert (
         bad.message
         == over_http[1].message
         == "reward 'own': the worker process of the rule or function died with status 3"
     )
     assert [item.components for item in over_http] == [good.components, bad.components]
-    assert (chosen.reward, list(chosen.components)) == (2, ["correct"])
+    assert chosen.reward == 2
+    assert list(chosen.components) == ["correct"]
     assert good.components["kind"].source.endswith(":kind@k1+r1")
     computed = [{"correct": 1, "own": 1, "style": 7}, {"correct": 0, "own": None, "style": 7}]
     for item, alone, wanted in zip((good, bad), scored(client), computed, strict=True):
@@ -116,7 +126,8 @@ def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, clie
     group = {"prompt": "2 + 2?", "responses": ["4", "5"], "fields": {"answer": "4"}}
     body = {"conversations": [group], "rewards": ["correct"]}
     right, wrong = httpx.post(f"{url}/{APP}/v1/score", json=body).json()["results"]
-    assert (right["reward"], wrong["reward"]) == (10, 0)
+    assert right["reward"] == 10
+    assert wrong["reward"] == 0
     assert right["components"] == {"correct": {"value": 1.0, "source": "rule exact"}}
 
 
@@ -172,7 +183,8 @@ def test_no_total_mixes_plans_during_a_redeployment(deploy_with):
 @pytest.mark.ray
 def test_a_file_never_holds_totals_of_two_plans(deploy_with, tmp_path):
     rows = [{"prompt": "2 + 2?", "response": str(i), "answer": "4"} for i in range(200)]
-    source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
+    source = write_lines(tmp_path / "in.jsonl", rows)
+    out = tmp_path / "out.jsonl"
     options = {"app": APP, "fields": ["answer"], "part_rows": 10, "patience_s": TEST_TIMEOUT_S}
     annotate = partial(annotate_file, str(source), out, **options)
     deploy_with(correct=EXACT)
@@ -189,7 +201,8 @@ def test_a_file_never_holds_totals_of_two_plans(deploy_with, tmp_path):
 @pytest.mark.ray
 def test_an_annotation_that_resumes_inside_a_group_compares_all_of_it(deploy_with, tmp_path):
     rows = [{"prompt": "Hi", "response": "x" * (1 + i % 3), "task": i // 3} for i in range(150)]
-    source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
+    source = write_lines(tmp_path / "in.jsonl", rows)
+    out = tmp_path / "out.jsonl"
     options = {"app": APP, "groups": "task", "part_rows": 10, "patience_s": TEST_TIMEOUT_S}
     annotate = partial(annotate_file, str(source), out, **options)
     deploy_with(brevity={"rule": {"relative_length": "answer"}})
@@ -263,7 +276,8 @@ def test_annotation_does_not_resume_after_another_application_changed_its_head(
 
 
 STEPS = replace(made_score(0.25), steps=(Step(0.75, 12, "A dozen."), Step(0.25, 20, "So 35.")))
-OBJECTIVES, PLAIN = replace(made_score(1.5), objectives={"tone": 1, "truth": 2}), made_score(-1)
+OBJECTIVES = replace(made_score(1.5), objectives={"tone": 1, "truth": 2})
+PLAIN = made_score(-1)
 SCORES = [STEPS, OBJECTIVES, PLAIN]
 TOTALS = [replace(score, components={"a": Component(1.0, "rule length")}) for score in SCORES]
 LOW, HIGH = pytest.approx(1 / (1 + math.e)), pytest.approx(math.e / (1 + math.e))
@@ -281,7 +295,8 @@ async def test_failure_details_and_the_scoring_version_survive_http_and_pickling
     errors = [
         cls("x").blame_sample(b) for cls in (InvalidInput, ScoringFailed) for b in (True, False)
     ]
-    scorer.instead, chats = pickle.loads(pickle.dumps([score, *errors])), CHATS[:1] * 5
+    scorer.instead = pickle.loads(pickle.dumps([score, *errors]))
+    chats = CHATS[:1] * 5
     async with AsyncHttpClient(url) as client:
         for first, *others in (HttpClient(url).score(chats), await client.score(chats)):
             assert first == score

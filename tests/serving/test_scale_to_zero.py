@@ -30,7 +30,8 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:The `metrics_interval_s` field:DeprecationWarning"),
 ]
-APP, IDS = "zero", [7, 8, 9]
+APP = "zero"
+IDS = [7, 8, 9]
 TENSORS = {"model.weight": np.ones((2, 3), np.float32), "score.weight": np.ones((1, 2), np.float32)}
 REPORTS = {"metrics_interval_s": 0.5, "look_back_period_s": 2.0}
 
@@ -39,7 +40,9 @@ class Operator:
     """Deploys the shipped config with simulated GPUs and `min_replicas: 0`."""
 
     def __init__(self, folder, cluster, port, tokenizer, app=APP):
-        self.folder, self.address, self.app = folder, cluster.address, app
+        self.folder = folder
+        self.address = cluster.address
+        self.app = app
         self.url = f"http://127.0.0.1:{port}/{app}"
         bounds = {"min_replicas": 0, "max_replicas": 2}
         delays = {"upscale_delay_s": 0, "downscale_delay_s": 1}
@@ -176,7 +179,8 @@ def test_a_model_deployed_at_zero_replaces_the_cached_rewards(operator, trainer)
     before = score(trainer)
     operator.wait_for_zero()
     operator.deploy({"Replica.user_config.revision": "r2"})
-    assert (before != "r2", score(trainer)) == (True, "r2")
+    assert before != "r2"
+    assert score(trainer) == "r2"
     operator.wait_for_zero()
     assert snapshot(APP).standby_model.revision == "r2"
 

@@ -72,7 +72,8 @@ def test_a_client_uses_its_apps_current_tokenizer_after_a_redeployment(
     assert fake(byte_tokenizer) != fake(other)
     one = {"num_replicas": 1}
     with deployed(configure(engine={"model": other}), "another", one, FingerprintedBackend):
-        first, second = RewardService(plain_app), RewardService("another")
+        first = RewardService(plain_app)
+        second = RewardService("another")
         assert rewards(first) == fake(byte_tokenizer)
         assert rewards(second) == fake(other)
         assert connect("another")._actor_id == second.client._actor_id
@@ -182,7 +183,9 @@ def test_a_rolling_update_drops_no_request_and_no_call_mixes_models(client, tmp_
     """The tokenizer and the cached results follow the weights, also in a rollback."""
     other = other_template(locate("tiny"), tmp_path / "other")
     assert expected_rewards("tiny", CHATS) != expected_rewards(other, CHATS)
-    before, stop, calls = set(actors("Replica", APP)), threading.Event(), []
+    before = set(actors("Replica", APP))
+    stop = threading.Event()
+    calls = []
 
     def load():
         for i in itertools.count():
@@ -219,7 +222,8 @@ def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, t
         folder.name: expected_rewards(str(folder), CHATS) for folder in (first, second)
     }
     assert len(set(map(tuple, expected.values()))) == 3
-    stop, calls = threading.Event(), []
+    stop = threading.Event()
+    calls = []
 
     def load(names):
         for name in itertools.cycle(names):
@@ -264,6 +268,7 @@ def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, t
                 assert result.reward == reward
                 assert result.model == (f"tiny:{name}" if name else "tiny")
             else:
-                assert (name, result.code) == ("b", "unknown_adapter")
+                assert name == "b"
+                assert result.code == "unknown_adapter"
     by_second = [isinstance(results[0], Score) for name, results in calls if name == "b"]
     assert [scored for scored, _ in itertools.groupby(by_second)] == [False, True, False]

@@ -24,7 +24,8 @@ from cluster.serving.status.status import snapshot
 
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
 trains = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")
-ANSWERS, LONG = ["Bananas.", "Hello!"], "x" * 50_000
+ANSWERS = ["Bananas.", "Hello!"]
+LONG = "x" * 50_000
 
 
 def chat(answer):
@@ -57,7 +58,8 @@ def run(*command, status=0):
 
 def test_annotate_scores_rows_in_order_and_rejects_engine_flags(plain_app, rewards, tmp_path):
     rows = [{"prompt": f"Question {i}?", "responses": [*"abc"[i % 3 :]]} for i in range(70)]
-    source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
+    source = write_lines(tmp_path / "in.jsonl", rows)
+    out = tmp_path / "out.jsonl"
     command = ["annotate", source, out, "--app", plain_app]
     assert "remove --dtype" in run(*command, "--dtype", "float16", status=2)
     run(*command)
@@ -66,7 +68,8 @@ def test_annotate_scores_rows_in_order_and_rejects_engine_flags(plain_app, rewar
 
 def test_evaluate_scores_with_the_service_and_records_its_model(plain_app, rewards, tmp_path):
     rows = [{"prompt": f"{i}?", "chosen": "Yes.", "rejected": "No."} for i in range(6)]
-    source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out"
+    source = write_lines(tmp_path / "in.jsonl", rows)
+    out = tmp_path / "out"
     run("evaluate", "pairs", source, "--app", plain_app, "--out", out)
     [results] = out.glob("*/results.jsonl")
     pairs = [rewards(row["prompt"], ["Yes.", "No."]) for row in rows]
@@ -108,7 +111,8 @@ def test_a_hook_in_a_ray_job_calls_the_actor_sync_and_async(app, rewards):
     look = ray.remote(num_cpus=0)(service.serves)
     for name, serves in ((app, True), ("unheard-of", False)):
         assert service.serves(name) == ray.get(look.remote(name)) == serves
-    hook, chats = service.HookService(), list(map(chat, ANSWERS))
+    hook = service.HookService()
+    chats = list(map(chat, ANSWERS))
     assert hook.rewards(chats) == asyncio.run(hook.rewards_async(chats)) == rewards("Hi", ANSWERS)
 
 
@@ -119,7 +123,8 @@ async def test_merged_samples_keep_their_error_job_step_and_phase(app, rewards, 
         return [[(step.n_samples, step.n_failed) for step in run.steps] for run in runs]
 
     monkeypatch.setenv("REWARD_CLUSTER_JOB", "merged")
-    score, chats = service.HookService().score_async, list(map(chat, [*ANSWERS, LONG]))
+    score = service.HookService().score_async
+    chats = list(map(chat, [*ANSWERS, LONG]))
     await score([])  # Calls that connect start one after another.
     calls = [score([c], step=1, phase=phase) for phase in ("train", "eval") for c in chats]
     results = [
@@ -190,5 +195,6 @@ def test_a_full_disk_is_reported_while_the_service_keeps_serving(plain_app):
     now = snapshot(plain_app, TEST_TIMEOUT_S)
     ray.get(replica.__ray_call__.remote(need, probes.MIN_FREE_MIB))
     (problem,) = [check for check in snapshot_checks(now) if check.state == "problem"]
-    assert (now.serves, problem.name) == (True, "disk")
+    assert now.serves is True
+    assert problem.name == "disk"
     assert "is full" in problem.found

@@ -16,7 +16,8 @@ from cluster.integrations import ms_swift, openrlhf, service, slime, trl, verl
 from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
-APP, MODULE = "functions", "support.trainer_functions"
+APP = "functions"
+MODULE = "support.trainer_functions"
 POLICY = Path(__file__).parents[1] / "release/6470f96e/policy"
 CHAT = [{"role": "user", "content": "Add."}]
 REWARDS = {
@@ -48,7 +49,8 @@ def url(app, monkeypatch):
 
 
 async def test_verls_manager_sends_the_rollout_and_its_columns(url, caplog):
-    tokenizer, rollout = make_tokenizer("qwen2_5"), generate("qwen2_5", "tool call")
+    tokenizer = make_tokenizer("qwen2_5")
+    rollout = generate("qwen2_5", "tool call")
     reward = {"reward_kwargs": {"fields": ["task"]}, "custom_reward_function": {"path": "my.py"}}
     manager = verl.RewardManager({"reward": reward}, tokenizer)
     assert "`call: 'my.py:compute_score'`" in caplog.text
@@ -149,7 +151,8 @@ def test_a_group_reaches_the_function_whole():
 
 
 def test_a_hook_that_could_not_ask_at_first_asks_again(monkeypatch):
-    hook, columns = trl.reward_func(fields=["task"]), {"topic": ["sums"], "completion_ids": [[1]]}
+    hook = trl.reward_func(fields=["task"])
+    columns = {"topic": ["sums"], "completion_ids": [[1]]}
     answers = iter([lambda *_: {}, HttpClient.function_inputs])
     monkeypatch.setattr(HttpClient, "function_inputs", lambda *args: next(answers)(*args))
     for _ in range(2):
@@ -188,6 +191,7 @@ def test_trl_trains_with_its_function_and_the_model(tmp_path):
     functions = [trl.reward_func(fields=["task"]), *trl.reward_funcs("quality", "trl"), own.for_trl]
     Trainer(str(POLICY), functions, config, Dataset.from_list(rows)).train()
     total, quality, served, direct = torch.cat(steps).T
-    assert (len(direct), direct.isnan().sum()) == (32, 8)
+    assert len(direct) == 32
+    assert direct.isnan().sum() == 8
     torch.testing.assert_close(served, direct, rtol=0, atol=0, equal_nan=True)
     torch.testing.assert_close(total, quality + direct.nan_to_num())

@@ -54,7 +54,8 @@ def chats(longest):
 
 def plain_rewards(folder, encodings, dtype=torch.float32, widened=False, attention=None):
     """Score one chat at a time with Transformers. `widened` computes in float32."""
-    found, module = [], None
+    found = []
+    module = None
     for encoding in encodings:
         # Dynamic RoPE keeps state from the longest chat, so the model is loaded again. A copy
         # would have different memory alignment, which changes the rounding.
@@ -83,7 +84,8 @@ def proven_engines(folder, dtype):
     encodings = chats(reference.info.max_tokens)
     own = plain_rewards(folder, encodings, dtype)
     assert rewards(reference, encodings) == own, "reference has other bits"
-    exact, noise = np.array(exact_rewards(folder, encodings, dtype)), 3e-5 * max(1.0, np.std(own))
+    exact = np.array(exact_rewards(folder, encodings, dtype))
+    noise = 3e-5 * max(1.0, np.std(own))
     if dtype == "bfloat16":
         noise = 2 * np.abs(exact - own).max() + 2.0**-7 * max(1.0, np.abs(exact).max())
     for numerics in ("invariant", "fast"):

@@ -5,7 +5,8 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from cluster.engine.checkpoint import locate
 
-BASE_EOS, AFTER_THE_TURN = "<|end_of_text|>", "#"
+BASE_EOS = "<|end_of_text|>"
+AFTER_THE_TURN = "#"
 WIDTH = 128  # vLLM has no kernel for narrow heads.
 SEQUENCE = ["123456789", "abcdefgh", ".!?", ["<|eot_id|>"], [AFTER_THE_TURN], [BASE_EOS]]
 """The tokens from which the policy chooses at each position of its output."""
@@ -20,7 +21,9 @@ def save_base_eos_policy(folder):
     with torch.random.fork_rng():
         torch.manual_seed(0)
         module = LlamaForCausalLM(LlamaConfig(**sizes, **layers, **ids)).requires_grad_(False)
-    [layer], embeddings, head = module.model.layers, module.model.embed_tokens, module.lm_head
+    [layer] = module.model.layers
+    embeddings = module.model.embed_tokens
+    head = module.lm_head
     for linear in (layer.self_attn.o_proj, layer.mlp.down_proj, head):
         linear.weight.zero_()
     states = torch.eye(WIDTH)

@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 from support.serve_command import describe, programs
 
-MAX_LOGS, MAX_PROGRAMS, TAIL_BYTES = 12, 6, 3000
+MAX_LOGS = 12
+MAX_PROGRAMS = 6
+TAIL_BYTES = 3000
 QUERY_TIMEOUT_S = 60
 TIMEOUTS = ("Timeout", "DeadlineExceeded")
 

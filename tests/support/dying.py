@@ -30,7 +30,8 @@ if __name__ == "__main__":
 
     outer, _, name = sys.argv[2].rpartition(".")
     owner = resolve_name(f"{sys.argv[1]}:{outer}")
-    method, calls = getattr(owner, name), itertools.count(1)
+    method = getattr(owner, name)
+    calls = itertools.count(1)
 
     def dying(*args, **kwargs):
         if next(calls) == int(sys.argv[3]):

@@ -42,7 +42,8 @@ def serve(model, port, folder):
 
     settings = json.loads(Path(folder, "server.json").read_text())
     served = os.open(Path(folder, "served"), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-    arrived, gathered = 0, asyncio.Event()
+    arrived = 0
+    gathered = asyncio.Event()
 
     async def complete(request):
         nonlocal arrived

@@ -10,7 +10,8 @@ import torch
 @contextmanager
 def infinite_gradient(backward=1):
     """Make the gradient of the `backward`-th backward pass infinite. Yield the passes' numbers."""
-    plain, calls = torch.Tensor.backward, []
+    plain = torch.Tensor.backward
+    calls = []
 
     def faulty(loss, *arguments, **options):
         calls.append(len(calls) + 1)

@@ -257,7 +257,8 @@ def as_internlm2(folder, weights):
     edit_config(folder, bias=False, reward_token_id=STEP_ID, auto_map={"AutoConfig": "own.Config"})
     code = {"auto_map": {"AutoTokenizer": ["own.InternLM2Tokenizer", "own.Fast"]}}
     edit_config(folder, "tokenizer_config.json", tokenizer_class="InternLM2Tokenizer", **code)
-    found, seeded = {}, torch.Generator().manual_seed(0)
+    found = {}
+    seeded = torch.Generator().manual_seed(0)
     for name, weight in sorted(weights.items()):
         for llamas, theirs in INTERNLM2_NAMES.items():
             name = name.replace(llamas, theirs)
@@ -278,7 +279,9 @@ def internlm2_body(w, ids):
         groups = layer(y, w, f"{at}.attention.wqkv").view(-1, 2, 4, 16).movedim(0, 2)
         first, second = groups.chunk(2, -1)
         turned = torch.cat([first * cos - second * sin, second * cos + first * sin], -1)
-        queries, key, value = turned[:, :2], turned[:, 2:3], groups[:, 3:]
+        queries = turned[:, :2]
+        key = turned[:, 2:3]
+        value = groups[:, 3:]
         heads = scaled_dot_product_attention(queries, key, value, is_causal=True, enable_gqa=True)
         x = x + layer(heads.movedim(2, 0).flatten(1), w, f"{at}.attention.wo")
         y = rms_norm(x, [WIDTH], w[f"{at}.ffn_norm.weight"], 1e-6)

@@ -33,7 +33,9 @@ class HostedJudge:
             ClusterConfig, {"rewards": {"own": {"judge": {"app": "self", **settings}}}}
         )
         assert not list(find_reward_problems(config))
-        self.engine, self.inputs, self.scorer = engine, [], ConversationScorer(self)
+        self.engine = engine
+        self.inputs = []
+        self.scorer = ConversationScorer(self)
         judge = config.rewards["own"].judge
         self.backend = HostedBackend(judge, "judge", self, lambda *_: None, self.fetch_mass)
         self.components = Components(RewardPlan.of(config), host=lambda *_: self.backend)

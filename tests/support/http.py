@@ -32,12 +32,20 @@ class FakeScorer:
 
     fail = instead = plan = None
     plan_id = ""
-    serving, sleep_level, wake_s, max_shown_tokens = True, 0, 0.0, 2**20
+    serving = True
+    sleep_level = 0
+    wake_s = 0.0
+    max_shown_tokens = 2**20
 
     def __init__(self, encoder):
-        self.encoder, self.adapters, self.groups = encoder, [], []
+        self.encoder = encoder
+        self.adapters = []
+        self.groups = []
         self.options = []
-        self.asked, self.by, self.steps, self.rows = [], [], [], []
+        self.asked = []
+        self.by = []
+        self.steps = []
+        self.rows = []
 
     async def score(self, conversations, options):
         self.steps.append(options.step)

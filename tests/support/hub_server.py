@@ -37,7 +37,8 @@ def hub_app(commits, downloads, failing=()):
 
     @app.api_route("/org/{name}/resolve/{revision}/{file}", methods=["GET", "HEAD"])
     def content(revision: str, file: str, request: Request):
-        path, headers = commits[commit_of(revision)] / file, {"X-Repo-Commit": commit_of(revision)}
+        path = commits[commit_of(revision)] / file
+        headers = {"X-Repo-Commit": commit_of(revision)}
         if not path.exists():
             return Response(status_code=404, headers={**headers, "X-Error-Code": "EntryNotFound"})
         headers["ETag"] = digest(path)

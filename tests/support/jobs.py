@@ -47,7 +47,8 @@ class Job:
     """A folder whose `train.py` is a puppet, and whose function returns `value` plus $BONUS."""
 
     def __init__(self, folder, config, value=0):
-        self.folder, self.control = folder, folder.with_suffix(".control")
+        self.folder = folder
+        self.control = folder.with_suffix(".control")
         for each in (folder, self.control):
             each.mkdir()
         os.mkfifo(self.control / "orders")

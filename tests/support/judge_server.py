@@ -42,10 +42,13 @@ def judge_server():
     of the request. `asked` records the request bodies.
     """
     with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
-        server.replies, server.asked, server.headers = [said("Score: 7")], [], []
+        server.replies = [said("Score: 7")]
+        server.asked = []
+        server.headers = []
         server.paths = []
         server.socket.listen(256)
-        server.url, server.lock = f"http://127.0.0.1:{server.server_port}/v1", threading.Lock()
+        server.url = f"http://127.0.0.1:{server.server_port}/v1"
+        server.lock = threading.Lock()
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
         try:
             yield server

@@ -4,7 +4,8 @@ from itertools import combinations
 
 PROMPT = "What is the capital of Italy?"
 NEW_PROMPT = "Name the capital of Italy."
-BAD, GOOD = "Go away.", "The capital of Italy is Rome."
+BAD = "Go away."
+GOOD = "The capital of Italy is Rome."
 _LIST = ["decoy 1", "decoy 2"]
 DECOYS = [
     {"prompt": "decoy"},

@@ -78,18 +78,22 @@ async def check_slow_samples(score):
     """Calls that hang, expire or are cancelled leave the others of their request alone."""
     hold = Path(FOLDER, "hold")
     hold.touch()
-    fine, held = {"route": "chat"}, {"route": "code", "hold": str(hold)}
+    fine = {"route": "chat"}
+    held = {"route": "code", "hold": str(hold)}
 
     def start(*rows, **options):
         call = score([("Hi", "abc")] * len(rows), fields=rows, **options)
         return call if isinstance(call, ray.ObjectRef) else asyncio.create_task(call)
 
-    slow, cancelled, quick = start(fine, held), start(held, held), start(fine, fine)
+    slow = start(fine, held)
+    cancelled = start(held, held)
+    quick = start(fine, fine)
     expiring = [start(held, deadline_s=1) for _ in range(2)]
     reward, _ = cluster.rewards_of(await quick)
     ray.cancel(cancelled) if isinstance(cancelled, ray.ObjectRef) else cancelled.cancel()
     for [late] in await asyncio.gather(*expiring):
-        assert (late.code, late.item) == ("deadline_exceeded", 0)
+        assert late.code == "deadline_exceeded"
+        assert late.item == 0
     hold.unlink()
     assert cluster.rewards_of(await slow) == [reward, 3]
 

@@ -21,7 +21,8 @@ def brought_by(package):
 
 class Blocker:
     def __init__(self):
-        allowed, modules = brought_by("ray") | {"numpy"}, packages_distributions()
+        allowed = brought_by("ray") | {"numpy"}
+        modules = packages_distributions()
         self._blocked = {name for name in modules if allowed.isdisjoint(modules[name])}
         bundled_with_ray = {"psutil", "setproctitle", "colorama"}
         self._blocked -= {"cluster", "_virtualenv", *bundled_with_ray}

@@ -60,7 +60,8 @@ def load_mistral(folder, name, is_legacy=False):
     backend = Tokenizer.from_file(str(folder / name / "tokenizer.json"))
     if is_legacy:
         steps = [normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")]
-        backend.normalizer, backend.pre_tokenizer = normalizers.Sequence(steps), None
+        backend.normalizer = normalizers.Sequence(steps)
+        backend.pre_tokenizer = None
     return PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<s>", eos_token="</s>")
 
 

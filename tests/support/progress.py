@@ -11,7 +11,8 @@ from collections import Counter
 
 class Progress:
     def __init__(self, config):
-        self._config, self._seconds = config, Counter()
+        self._config = config
+        self._seconds = Counter()
 
     def pytest_collectreport(self, report):
         self._show_failure(report)
@@ -20,7 +21,8 @@ class Progress:
         self._show_failure(report)
         self._seconds[report.nodeid] += report.duration
         if report.when == "teardown" and (path := os.environ.get("TEST_DURATIONS")):
-            seconds, worker = self._seconds.pop(report.nodeid), getattr(report, "worker_id", "main")
+            seconds = self._seconds.pop(report.nodeid)
+            worker = getattr(report, "worker_id", "main")
             with open(path, "a") as file:
                 file.write(f"{seconds:.2f}\t{time.strftime('%T')}\t{worker}\t{report.nodeid}\n")
 

@@ -38,7 +38,8 @@ def tools(description="The weather of a city"):
     return [{"type": "function", "function": function}]
 
 
-_ASKED, _SAID = user("What is 12*3?"), answer("36.")
+_ASKED = user("What is 12*3?")
+_SAID = answer("36.")
 _THOUGHT = answer("<think>\n12*3 is 36.\n</think>\n\n36.")
 CALLED = [user("Weather in Rome?"), call({"city": "Rome"})]
 _RESULT = result("sunny", tool_call_id="abcdef123", name="get_weather")

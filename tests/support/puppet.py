@@ -5,7 +5,9 @@ import os
 import signal
 import traceback
 
-STARTED_WITH, SIGNALS, PENDING = dict(os.environ), [], []
+STARTED_WITH = dict(os.environ)
+SIGNALS = []
+PENDING = []
 
 
 def hook(response="Hello", **options):

@@ -55,8 +55,10 @@ def calling(number, **arguments):
     return answer("", tool_calls=[call])
 
 
-ASKED, SAID = user("What is 12 * 3?\nBe brief."), answer("It is **36**.\n\n1. Add 12 three times.")
-WEATHER, CALL = user("Will it rain in Rome?"), calling(0, city="Naples", days=2)
+ASKED = user("What is 12 * 3?\nBe brief.")
+SAID = answer("It is **36**.\n\n1. Add 12 three times.")
+WEATHER = user("Will it rain in Rome?")
+CALL = calling(0, city="Naples", days=2)
 RESULT = result('{"rain": false}', tool_call_id="call00000", name="get_weather")
 REASONING = "Twelve, three times."
 ROLLOUTS = {
@@ -99,7 +101,8 @@ def register(name, tokenizer, source, strips=False):
 
     With `strips`, these tokens absorb the whitespace after them, as Phi-3's do.
     """
-    tokenizer.chat_template, known = source, tokenizer.get_added_vocab()
+    tokenizer.chat_template = source
+    known = tokenizer.get_added_vocab()
     for token in sorted({*_CONTROL.findall(source)} - {*known, "[INST]", "[/INST]"}):
         if "think>" not in token:
             added = AddedToken(token, special=True, normalized=False, rstrip=strips)
@@ -118,7 +121,8 @@ def make_tokenizer(name):
     """Return the built-in vocabulary with a template and the control tokens that it writes."""
     if name in _REGISTERED:
         return _REGISTERED[name]
-    tokenizer, source = copy.deepcopy(_base_tokenizer()), SOURCES[name]
+    tokenizer = copy.deepcopy(_base_tokenizer())
+    source = SOURCES[name]
     tokenizer.chat_template = source
     bos, eos = next((v for k, v in _BOS_AND_EOS.items() if name.startswith(k)), (None, None))
     tokens = {*_CONTROL.findall(source), *(_ROLE_TOKENS if "'<|' +" in source else ())}
@@ -126,7 +130,8 @@ def make_tokenizer(name):
         special = not _GENERATED.match(token)
         tokenizer.add_tokens([AddedToken(token, special=special, normalized=False)], special)
     tokenizer.backend_tokenizer.post_processor = None
-    tokenizer.bos_token, tokenizer.eos_token = bos, eos or "<|endoftext|>"
+    tokenizer.bos_token = bos
+    tokenizer.eos_token = eos or "<|endoftext|>"
     return tokenizer
 
 
@@ -182,7 +187,8 @@ class Generated(NamedTuple):
 @cache
 def generate(name, kind):
     """Return a rollout in the template `name`, or None if the template cannot express it."""
-    tokenizer, chat = make_tokenizer(name), KINDS[kind]
+    tokenizer = make_tokenizer(name)
+    chat = KINDS[kind]
     *before, last = chat.messages
     options = {"enable_thinking": True} if kind == "reasoning" else {}
     asked = ChatWithTools(before, chat.tools)
@@ -220,7 +226,8 @@ def generate(name, kind):
 
 def _write_plain_response(prompt, chat, eos):
     """Return what a base model writes after a prompt in plain words."""
-    last, opening = chat.messages[-1], " " * prompt.endswith(":")
+    last = chat.messages[-1]
+    opening = " " * prompt.endswith(":")
     if prompt.endswith("<think>"):
         return f"{REASONING}</think> {last['content']}{eos}"
     if "reasoning_content" in last:

@@ -38,7 +38,9 @@ class Watched:
     answer_only = False
 
     def __init__(self, monkeypatch, folder=None, store=None, **settings):
-        self.now, self.folder, self.store = 1.8e9, folder, store or Store()
+        self.now = 1.8e9
+        self.folder = folder
+        self.store = store or Store()
         self.use_clock(monkeypatch)
         config = RecordingConfig(folder=folder and str(folder), **settings)
         self.monitor = monitor.RunMonitor(config, self.store)

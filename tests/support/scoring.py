@@ -34,7 +34,8 @@ def alone(engine, encodings):
 @contextmanager
 def forwards(engine):
     """Record the batches that `engine` computes within the block."""
-    seen, original = [], engine.compute_rewards
+    seen = []
+    original = engine.compute_rewards
 
     def watched(batch, forward=None):
         seen.append(batch)
@@ -70,7 +71,8 @@ def group(n, prompt=60, response=10, seed=0):
 def mixes(draw, max_id=300):
     """Draw a shuffled list of groups with shared prompts, duplicates and prefixes of each other."""
     rng = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
-    n_prompts, longest = draw(st.integers(1, 3)), draw(st.sampled_from([3, 20, 90]))
+    n_prompts = draw(st.integers(1, 3))
+    longest = draw(st.sampled_from([3, 20, 90]))
     ids = np.setdiff1d(np.arange(max_id, dtype=np.int32), [PAD_ID])
     mix = []
     for _ in range(n_prompts):

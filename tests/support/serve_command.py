@@ -66,7 +66,8 @@ def abort(process):
 
 
 def run(arguments, env, *, program=COMMAND):
-    words, start = [*program, *map(str, arguments)], time.time()
+    words = [*program, *map(str, arguments)]
+    start = time.time()
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(words, env=env, **pipes) as process:
         try:

@@ -75,7 +75,8 @@ def config_file(folder, changes, base=LOCAL):
 
 def until(condition):
     """Wait for `condition`. Polling backs off, so that it leaves CPU time for the service."""
-    end, pause_s = time.monotonic() + TEST_TIMEOUT_S, 0.02
+    end = time.monotonic() + TEST_TIMEOUT_S
+    pause_s = 0.02
     while not condition():
         if time.monotonic() > end:
             raise TimeoutError("waited too long")
@@ -101,7 +102,9 @@ class Ledger:
     """Records calls to a client actor, to check that none is lost or wrong."""
 
     def __init__(self, client):
-        self.client, self.rng, self.asked = client, np.random.default_rng(0), {}
+        self.client = client
+        self.rng = np.random.default_rng(0)
+        self.asked = {}
 
     def submit(self, n_calls, n_sequences=16):
         calls = [sequences(n_sequences, self.rng) for _ in range(n_calls)]

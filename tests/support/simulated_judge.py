@@ -49,8 +49,11 @@ class RateLimit:
     """A token bucket that holds ten seconds. If `counts_rejections`, these draw on it too."""
 
     def __init__(self, per_s, response, counts_rejections=False):
-        self.per_s, self.response, self.counts_rejections = per_s, response, counts_rejections
-        self.tokens, self.filled_at = 10 * per_s, 0
+        self.per_s = per_s
+        self.response = response
+        self.counts_rejections = counts_rejections
+        self.tokens = 10 * per_s
+        self.filled_at = 0
 
     def __call__(self, server, _):
         size = 10 * self.per_s
@@ -78,9 +81,12 @@ class SimulatedJudge:
     def __init__(self, slots=1000, takes_s=None, reject=None, answer=None, seed=0):
         self.random = random.Random(seed)
         self.takes_s = takes_s or (lambda _: self.random.uniform(2, 6))
-        self.reject, self.answer = reject or (lambda *_: None), answer or (lambda *_: None)
-        self.slots, self.seed = asyncio.Semaphore(slots), seed
-        self.bought, self.busy_s = Counter(), Counter()
+        self.reject = reject or (lambda *_: None)
+        self.answer = answer or (lambda *_: None)
+        self.slots = asyncio.Semaphore(slots)
+        self.seed = seed
+        self.bought = Counter()
+        self.busy_s = Counter()
         self.n_rejected = self.n_open = self.peak = 0
 
     @property
@@ -138,7 +144,8 @@ class SimulatedJudge:
                 for start in range(0, n, size)
             ]
             await asyncio.gather(*(call.run() for call in calls))
-            self.elapsed_s, self.bottlenecks = self.now, components.list_bottlenecks()
+            self.elapsed_s = self.now
+            self.bottlenecks = components.list_bottlenecks()
 
         simulate(run, self.post, self.seed)
         return others

@@ -27,7 +27,8 @@ def locate(_):
 def keep_scoring(name, score, actor=None):
     try:
         for i in itertools.count():
-            ids, start = [7, len(name), *divmod(i, 250), 7], time.monotonic()
+            ids = [7, len(name), *divmod(i, 250), 7]
+            start = time.monotonic()
             assert list(score([ids])) == [fake_reward(ids, "r1")]
             call = {"client": name}
             if actor is not None:
@@ -42,7 +43,8 @@ def keep_scoring(name, score, actor=None):
 
 if __name__ == "__main__":
     ray.init(sys.argv[1], log_to_driver=False, logging_level="ERROR")
-    own, named = connect(), ray.get_actor("reward", namespace="reward-cluster")
+    own = connect()
+    named = ray.get_actor("reward", namespace="reward-cluster")
     http = HttpClient(sys.argv[2], os.environ["REWARD_API_KEY"])
     with ThreadPoolExecutor(3) as threads:
         threads.submit(keep_scoring, "job", lambda c: rewards_of(ray.get(own.score.remote(c))), own)

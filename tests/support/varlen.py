@@ -41,7 +41,9 @@ def emulated(
     assert window_size[0] < max_k - 1, "the window is dropped, by what else is in the batch"
     queries = _sequences(query, cu_seq_q, max_q)
     keys, values = (_sequences(states, cu_seq_k, max_k) for states in (key, value))
-    (left, right), outs, lses = window_size, [], []
+    left, right = window_size
+    outs = []
+    lses = []
     for query_HQD, *context in zip(queries, keys, values, strict=True):
         key_HCD, value_HCD = (x.repeat_interleave(len(query_HQD) // len(x), 0) for x in context)
         scores = query_HQD @ key_HCD.mT * (scale or query.shape[2] ** -0.5)
@@ -58,7 +60,9 @@ def emulated(
 
 def _sequences(states, bounds, longest):
     """Split into heads-first float64 sequences, so that rounding does not depend on the split."""
-    assert (bounds.dtype, bounds.device, bounds[0]) == (torch.int32, states.device, 0)
+    assert bounds.dtype == torch.int32
+    assert bounds.device == states.device
+    assert bounds[0] == 0
     assert bounds.diff().max() <= longest
     assert states.stride(-1) == 1
     return [part.double().transpose(0, 1) for part in states.split(bounds.diff().tolist())]

@@ -64,7 +64,9 @@ class Run:
     """
 
     def __init__(self, service, name, n_gpus=1, **policy):
-        self.service, self.folder, self.n_gpus = service, service.folder / name, n_gpus
+        self.service = service
+        self.folder = service.folder / name
+        self.n_gpus = n_gpus
         (self.folder / "gates").mkdir(parents=True)
         toy.save_policy(self.folder / "policy", **policy)
         toy.save_prompts(self.folder / "prompts")
@@ -109,7 +111,8 @@ class Run:
     def start_over_http(self, *arguments, steps):
         """Start Python with a trainer that needs neither Ray nor shims. The job has our name."""
         variables = {"REWARD_CLUSTER_URL": self.service.url, "REWARD_CLUSTER_JOB": self.folder.name}
-        self.steps, log = steps, self.folder / "trainer.log"
+        self.steps = steps
+        log = self.folder / "trainer.log"
         self.program = self.service.spawn([TRAINER_PYTHON, *arguments], log, **variables)
         return self
 
@@ -161,7 +164,8 @@ class Run:
 
         `validated` has the steps after which verl validates. Returns all samples.
         """
-        train, validation = self.read_samples(), self.read_samples("validation")
+        train = self.read_samples()
+        validation = self.read_samples("validation")
         assert count(train) == dict.fromkeys(range(1, self.steps + 1), batch_size)
         assert count(validation) == dict.fromkeys(validated, n_validation)
         rows = [row for step in (*train.values(), *validation.values()) for row in step]

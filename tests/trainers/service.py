@@ -55,7 +55,9 @@ class Service:
     """A reward service and its Ray cluster. All their processes end with `stack`."""
 
     def __init__(self, folder, stack):
-        self.folder, self.stack, self.port = folder, stack, free_port()
+        self.folder = folder
+        self.stack = stack
+        self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
 
     def spawn(self, words, log, **variables):
@@ -73,7 +75,8 @@ class Service:
             options["node-ip-address"] = f"127.0.0.{i + 1}"
             options |= {"address": address} if i else {"port": port, "include-dashboard": "false"}
             flags = [f"--{key}={value}" for key, value in options.items()] + ["--head"] * (not i)
-            words, log = [*RAY, "start", "--block", *flags], self.folder / f"node-{i}.log"
+            words = [*RAY, "start", "--block", *flags]
+            log = self.folder / f"node-{i}.log"
             may_join = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1"} if i else {}
             self.spawn(words, log, **may_join).wait_for("Ray runtime started")
         os.environ["RAY_ADDRESS"] = address

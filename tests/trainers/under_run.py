@@ -41,7 +41,8 @@ class RecipeRun(Run):
 
     def __init__(self, folder, stack, trainer, env):
         super().__init__(Service(folder, stack), trainer)
-        self.trainer, self.env = trainer, env
+        self.trainer = trainer
+        self.env = env
 
     def _start(self, words, steps, variables):
         block = re.search(r"(?s)## Recipes\n.*?```sh\n(.*?)```", GUIDE)[1]
@@ -53,7 +54,8 @@ class RecipeRun(Run):
         function = re.sub(r"sfairXC/\S+", TINY, function)
         script = f"R={recipes}\n{function}\n{line} {shlex.join(flags)}"
         variables.pop("RAY_FORK_IMPORTS", None)
-        self.steps, log = steps, self.folder / "trainer.log"
+        self.steps = steps
+        log = self.folder / "trainer.log"
         self.program = Program(["bash", "-c", script], self.env | variables, log)
         self.service.stack.callback(kill_with_children, self.program)
         return self

@@ -18,7 +18,8 @@ from cluster.serving.deployment.local_cluster import free_port
 
 
 def test_serve_run_starts_the_shipped_config(lone_env, tmp_path):
-    port, ids = free_port(), np.arange(7, 50, dtype=np.int32)
+    port = free_port()
+    ids = np.arange(7, 50, dtype=np.int32)
     changes = {
         "http_options.port": port,
         "args.engine.device": "cpu",

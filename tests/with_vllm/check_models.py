@@ -124,7 +124,8 @@ def test_a_quantized_checkpoint_matches_its_dequantized_weights(method, tmp_path
 
     def quantize(weights):
         for name in list_matrices(weights):
-            layer, values = name.removesuffix(".weight"), weights.pop(name) / scale + 8
+            layer = name.removesuffix(".weight")
+            values = weights.pop(name) / scale + 8
             groups = torch.ones(values.shape[1] // GROUP_SIZE, values.shape[0])
             weights[f"{layer}.scales"] = (groups * scale).half()
             if method == "gptq":  # The format stores each zero point minus 1.

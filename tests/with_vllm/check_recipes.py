@@ -83,7 +83,8 @@ def test_online_dpo_survives_a_kill_and_pairs_what_transformers_ranks(policy, lo
         return log.read_bytes().count(b"\n") - 1 if log.exists() else 0
 
     write_toy_config(tmp_path, policy)
-    folder, pairs = tmp_path / "out/dpo", {}
+    folder = tmp_path / "out/dpo"
+    pairs = {}
     log = folder / "unfinished-002/generating.jsonl"
     programs = Path(os.environ["TEST_VLLM_PYTHON"]).parent
     env = lone_env | VARIABLES | cpu_as_gpu(tmp_path / "launch.log")
@@ -106,7 +107,8 @@ def test_online_dpo_survives_a_kill_and_pairs_what_transformers_ranks(policy, lo
     assert launches.count("timeout 3:00:00") == 4
     assert "LlamaDecoderLayer" in launches
 
-    errors, n_pairs = [], 0
+    errors = []
+    n_pairs = 0
     for stage in (1, 2):
         chosen = {row["prompt"][0]["content"]: row for row in pairs[stage]}
         for row in read_lines(folder / f"stage-00{stage}/samples.jsonl"):

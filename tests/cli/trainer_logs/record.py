@@ -115,7 +115,8 @@ def run_verl(name, work):
         prompts = [row["prompt"] for row in rows]
         ids = tokenizer.apply_chat_template(prompts, add_generation_prompt=True, return_dict=False)
         inputs = tokenizer.batch_decode(ids, skip_special_tokens=True)
-        outputs, scores = [row["response"] for row in rows], [sum(row["rewards"]) for row in rows]
+        outputs = [row["response"] for row in rows]
+        scores = [sum(row["rewards"]) for row in rows]
         extra = {"capitals": [row["rewards"][0] for row in rows]}
         gts = [None] * len(rows)
         RayPPOTrainer._write_generations(inputs, outputs, gts, scores, extra, HERE / name, step)

@@ -80,7 +80,8 @@ def decode(name, prompt, response):
     if name not in REAL:
         return prompt + response, prompt, response
     tokenizer = make_tokenizer(name)
-    seen, whole = tokenizer.encode(prompt), tokenizer.encode(prompt + response)
+    seen = tokenizer.encode(prompt)
+    whole = tokenizer.encode(prompt + response)
     written = whole[len(seen) :] if whole[: len(seen)] == seen else tokenizer.encode(response)
     return tuple(tokenizer.decode(ids) for ids in (seen + written, seen, written))
 
@@ -97,7 +98,8 @@ def has_definitions_as_text(scored, tokenizer, chat, prompt):
 def list_ways(name, kind, policy):
     """Yield each trainer's name, a function that returns what it sends, and the true chats."""
     prompt, response, originals = generate(name, kind)
-    chat, tokenizer = KINDS[kind], make_tokenizer(name)
+    chat = KINDS[kind]
+    tokenizer = make_tokenizer(name)
     default = re.search(r"system\n(You are a helpful (AI )?assistant\.?)(<|\n\n#)", prompt)
     if default and not policy:  # Users write this too, and only the template knows who did.
         explicit = [[system(default[1]), *each.messages] for each in originals]
@@ -113,7 +115,8 @@ def list_ways(name, kind, policy):
         cut = query[query.index("Hello!") :]
         yield "OpenRLHF, truncated", lambda: split_query(cut, prompt), originals
     if policy:
-        converter, before = load_converter(policy), chat.messages[:-1]
+        converter = load_converter(policy)
+        before = chat.messages[:-1]
         seen = seen.removeprefix(left)
         yield "a hook", lambda: converter.read((prompt, written)).chat, originals
         yield "verl", lambda: read_rollout(converter, seen, written, 0, before).chat, originals
@@ -131,7 +134,8 @@ def list_ways(name, kind, policy):
 
 def make_reference(model):
     """Return a function that gives Transformers' text and ids for a chat, computed once."""
-    tokenizer, known = make_tokenizer(model), {}
+    tokenizer = make_tokenizer(model)
+    known = {}
 
     def reference(chat):
         if (key := repr(chat)) not in known:
@@ -179,7 +183,8 @@ def outcomes(tmp_path_factory):
     def run(name):
         folder = str(tmp_path_factory.mktemp("policy"))
         make_tokenizer(name).save_pretrained(folder)
-        found, ways = {}, cache(lambda kind, policy: list(list_ways(name, kind, policy)))
+        found = {}
+        ways = cache(lambda kind, policy: list(list_ways(name, kind, policy)))
         for model in dict.fromkeys((name, *OTHER_TEMPLATES)):
             try:
                 encoders = {None: without_policy(model), folder: make_encoder(model, folder)}

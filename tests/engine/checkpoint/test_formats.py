@@ -37,7 +37,8 @@ def assert_rejected(folder, reason, **settings):
     with pytest.raises(ModelRefused, match=reason) as raised:
         load_engine(folder, **settings)
     *_, last = model_checks(EngineConfig(model=str(folder), **settings))
-    assert (last.state, last.found) == ("problem", str(raised.value))
+    assert last.state == "problem"
+    assert last.found == str(raised.value)
     return last.found
 
 
@@ -134,7 +135,8 @@ QUANTIZED = {
 def test_a_quantized_checkpoint_scores_as_its_values_times_their_scales(folder, tmp_path, kind):
     if kind != "block FP8":
         pytest.importorskip("compressed_tensors")
-    stored, exact = load_file(folder / "model.safetensors"), {}
+    stored = load_file(folder / "model.safetensors")
+    exact = {}
     generator = torch.Generator().manual_seed(0)
     for name in [name for name in stored if "_proj" in name]:
         rows, columns = stored.pop(name).shape

@@ -27,7 +27,8 @@ from cluster.engine.encoding.policy import load_policy
 from cluster.errors import ConfigError, ModelRefused
 from cluster.serving.scoring.served_encoder import ServedEncoder
 
-FIRST, SECOND = "a" * 40, "b" * 40
+FIRST = "a" * 40
+SECOND = "b" * 40
 SHARDS = [f"model-0000{i}-of-00002.safetensors" for i in (1, 2)]
 DOWNLOAD = """
 import sys
@@ -77,14 +78,16 @@ def test_a_sharded_custom_head_scores_by_its_formula(hub, tmp_path, random_check
     config = EngineConfig(model=hub.name, head=family.named)
     client_encoder = ChatEncoder.load(config)
     checks = {check.name: check.state for check in model_checks(config)}
-    assert (checks["weights"], checks["memory for it"]) == ("note", "ok")
+    assert checks["weights"] == "note"
+    assert checks["memory for it"] == "ok"
     assert not set(SHARDS) & set(hub.downloads)
 
     scorer = load(hub, head=family.named)
     scores = scorer.score(CHATS)
     expected = published(source, family, scorer.encode(CHATS))
     assert [score.reward for score in scores] == pytest.approx(expected, abs=2e-4)
-    assert (scores[0].revision, scorer.info.encoder) == (FIRST, client_encoder.fingerprint)
+    assert scores[0].revision == FIRST
+    assert scorer.info.encoder == client_encoder.fingerprint
     assert not {"pytorch_model.bin", "optimizer.pt"} & set(hub.downloads)
     assert {check.state for check in model_checks(config)} == {"ok"}
 
@@ -110,9 +113,12 @@ def test_a_new_load_follows_the_branch_unless_it_is_pinned(hub, tmp_path, random
     assert load(hub).info.revision == FIRST
     hub.commits[SECOND] = publish(random_checkpoint, tmp_path / "second")
     edit_config(hub.commits[SECOND], max_position_embeddings=99)
-    moved, pinned = load(hub, revision="main").info, load(hub, revision=FIRST).info
-    assert (moved.revision, moved.max_tokens) == (SECOND, 99)
-    assert (pinned.revision, pinned.max_tokens) == (FIRST, 2048)
+    moved = load(hub, revision="main").info
+    pinned = load(hub, revision=FIRST).info
+    assert moved.revision == SECOND
+    assert moved.max_tokens == 99
+    assert pinned.revision == FIRST
+    assert pinned.max_tokens == 2048
 
 
 def test_an_interrupted_download_is_reported_offline_and_completed_online(

@@ -59,7 +59,8 @@ def tokenize(folder, text, add_special_tokens=False):
 
 def openrlhf_ids(folder, chat=CHAT):
     """Return the ids on which OpenRLHF's `RewardDataset` trains."""
-    eos, text = AutoTokenizer.from_pretrained(folder).eos_token, render(folder, chat).rstrip("\n")
+    eos = AutoTokenizer.from_pretrained(folder).eos_token
+    text = render(folder, chat).rstrip("\n")
     return tokenize(folder, text if text.endswith(eos) else f"{text} {eos}")
 
 
@@ -75,7 +76,8 @@ def configure(folder, **settings):
 @pytest.mark.parametrize("name", TURNS)
 def test_openrlhf_gets_the_ids_of_its_training_from_every_kind_of_input(folder, name):
     edit_config(set_turns(folder, *TURNS[name]), **OPENRLHF)
-    encoder, expected = ChatEncoder.load(configure(folder)), openrlhf_ids(folder)
+    encoder = ChatEncoder.load(configure(folder))
+    expected = openrlhf_ids(folder)
     padded = np.array(expected + expected[-1:] * 3)
     inputs = [CHAT, (CHAT[:-1], CHAT[-1]["content"]), render(folder), np.array(expected), padded]
     assert [one.input_ids.tolist() for one in encoder.encode_all(inputs)] == [expected] * 5
@@ -175,7 +177,8 @@ def test_an_adapter_has_the_format_of_its_base_unless_it_has_its_own_head(folder
     edit_config(folder, **OPENRLHF)
     headless = save_adapter(tmp_path / "headless", folder)
     with_head = save_adapter(tmp_path / "with_head", folder, task_type="SEQ_CLS")
-    assert (engine_ids(headless), engine_ids(with_head)) == (openrlhf_ids(folder), default)
+    assert engine_ids(headless) == openrlhf_ids(folder)
+    assert engine_ids(with_head) == default
     OfflineScorer.load(configure(folder, adapters={"a": str(headless)}))
     with pytest.raises(ModelRefused, match="encodes chats differently"):
         OfflineScorer.load(configure(folder, adapters={"a": str(with_head)}))

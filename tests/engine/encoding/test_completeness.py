@@ -8,7 +8,9 @@ from cluster import Encoding
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, ModelRefused
 
-ASKED, CALLED, SAID = user("How warm is Rome?"), call({"city": "Rome"}), answer("Warm.")
+ASKED = user("How warm is Rome?")
+CALLED = call({"city": "Rome"})
+SAID = answer("Warm.")
 SOURCE = {"tool_call_id": "abcdef123", "name": "get_weather"}
 CHATS = {
     "a late system message": [ASKED, SAID, system("zebra"), ASKED, SAID],

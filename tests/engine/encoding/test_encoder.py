@@ -38,11 +38,9 @@ def test_every_form_of_a_chat_has_the_same_encoding(tiny, tiny_tokenizer):
     pairs = [(prompt, "Hello!") for prompt in ("Hi\nyou", CHAT[:1], cell[:1], parts)]
     padded = [text + end for end in ("<|endoftext|><|endoftext|>", "</s>")]  # by a policy model
     for encoding in tiny.encode_all([CHAT, cell, *pairs, text, *padded, ids, np.array(ids)]):
-        assert (encoding.input_ids.tolist(), encoding.prompt_len, encoding.n_bos) == (
-            ids,
-            len(prompt_ids),
-            1,
-        )
+        assert encoding.input_ids.tolist() == ids
+        assert encoding.prompt_len == len(prompt_ids)
+        assert encoding.n_bos == 1
 
 
 @pytest.mark.parametrize(
@@ -89,8 +87,11 @@ def test_a_long_conversation_is_an_error_unless_truncation_is_enabled(tiny, form
     long = form("a " * 799 + "bc" + extra)
     with pytest.raises(TooLong, match=f"{reason}.*truncate"):
         encoder(max_tokens=50).encode(long)
-    full, truncated = tiny.encode(long), encoder(max_tokens=50, truncate="left").encode(long)
-    assert (full.truncated, truncated.truncated, truncated.n_bos) == (False, True, 1)
+    full = tiny.encode(long)
+    truncated = encoder(max_tokens=50, truncate="left").encode(long)
+    assert full.truncated is False
+    assert truncated.truncated is True
+    assert truncated.n_bos == 1
     assert truncated.input_ids.tolist() == [*full.input_ids[:1], *full.input_ids[-49:]]
 
 
@@ -134,7 +135,9 @@ def test_a_long_conversation_is_an_error_unless_truncation_is_enabled(tiny, form
 )
 def test_an_invalid_conversation_gets_its_own_error(tiny, conversation, fragment):
     first, error, last = tiny.encode_all([CHAT, conversation, CHAT])
-    assert (type(first), type(error), type(last)) == (Encoding, InvalidInput, Encoding)
+    assert type(first) is Encoding
+    assert type(error) is InvalidInput
+    assert type(last) is Encoding
     assert error.item == 1
     assert fragment in error.message
 
@@ -151,7 +154,8 @@ def test_lazily_created_conversations_keep_their_prompts(tiny):
                 raise IndexError
             return ({"role": "user", "content": f"question {i}"},), "answer"
 
-    lazy, eager = tiny.encode_all(Lazy()), tiny.encode_all(list(Lazy()))
+    lazy = tiny.encode_all(Lazy())
+    eager = tiny.encode_all(list(Lazy()))
     assert [one.input_ids.tolist() for one in lazy] == [one.input_ids.tolist() for one in eager]
 
 
@@ -236,7 +240,8 @@ def test_a_template_with_only_sharegpt_roles_gets_those_roles(tiny_tokenizer):
 def test_a_token_outside_the_vocabulary_is_not_the_samples_fault_if_the_template_writes_it(
     tiny_tokenizer,
 ):
-    tokenizer, n_known = copy.deepcopy(tiny_tokenizer), len(tiny_tokenizer)
+    tokenizer = copy.deepcopy(tiny_tokenizer)
+    n_known = len(tiny_tokenizer)
     tokenizer.add_tokens(["extraword", "<|reply|>"])
     tokenizer.chat_template = (
         "{% for m in messages %}{{ '<|reply|>' if m.role == 'tool' }}{{ m.content }}{% endfor %}"

@@ -94,7 +94,8 @@ def test_public_templates(name):
         with pytest.raises(ModelRefused):  # A vision template that reads only lists of parts.
             make_encoder(tokenizer)
         return
-    encoder, rng = make_encoder(tokenizer), random.Random(name)
+    encoder = make_encoder(tokenizer)
+    rng = random.Random(name)
     checked = [compare(encoder, make_episode(rng, 4, False, TEXTS[:-1])) for _ in range(2)]
     checked += [compare(encoder, make_episode(rng, 4, False, [*TEXTS, "<|endoftext|>"]))]
     checked += [compare(encoder, make_episode(rng, 4, True), tools()) for _ in range(3)]
@@ -104,7 +105,8 @@ def test_public_templates(name):
 @pytest.mark.thorough
 @pytest.mark.parametrize("source", (KEEPING | REWRITING).values(), ids=KEEPING | REWRITING)
 def test_prefixes_have_the_ids_of_transformers(source):
-    tokenizer, rng = with_template(source), random.Random(0)
+    tokenizer = with_template(source)
+    rng = random.Random(0)
     encoder = make_encoder(tokenizer, has_chosen_template=True)
     for _ in range(30):
         messages = make_episode(rng, rng.randrange(2, 7), False)
@@ -129,7 +131,9 @@ def test_prefixes_have_the_ids_of_transformers(source):
     ids=str,
 )
 def test_settings_apply_to_each_prefix(name, options):
-    tokenizer, options, rng = make_tokenizer(name), dict(options), random.Random(0)
+    tokenizer = make_tokenizer(name)
+    options = dict(options)
+    rng = random.Random(0)
     pad_id = tokenizer.eos_token_id if options.pop("pads_with_eos", False) else None
     encoder = make_encoder(tokenizer, pad_id=pad_id, **options)
     checked = [compare(encoder, make_episode(rng, 5, False)) for _ in range(8)]

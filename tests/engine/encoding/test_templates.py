@@ -62,7 +62,8 @@ WORDS = r"[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s
 
 def byte_level():
     """Build a byte-level BPE tokenizer like those of Llama-3 and Qwen."""
-    tokenizer, in_bytes = Tokenizer(models.BPE()), pre_tokenizers.ByteLevel(False, use_regex=False)
+    tokenizer = Tokenizer(models.BPE())
+    in_bytes = pre_tokenizers.ByteLevel(False, use_regex=False)
     in_words = pre_tokenizers.Split(Regex(WORDS), "isolated")
     tokenizer.pre_tokenizer = pre_tokenizers.Sequence([in_words, in_bytes])
     tokenizer.decoder = decoders.ByteLevel()
@@ -78,7 +79,8 @@ def sentencepiece(prefix=True):
     learner.pre_tokenizer = pre_tokenizers.Split(Regex("(?=▁)|\n"), "isolated")
     trainer = BpeTrainer(special_tokens=[f"<0x{i:02X}>" for i in range(256)], show_progress=False)
     learner.train_from_iterator([CORPUS.replace(" ", "▁")], trainer)
-    tokenizer, prepend = Tokenizer(learner.model), [normalizers.Prepend("▁")] if prefix else []
+    tokenizer = Tokenizer(learner.model)
+    prepend = [normalizers.Prepend("▁")] if prefix else []
     tokenizer.normalizer = normalizers.Sequence([*prepend, normalizers.Replace(" ", "▁")])
     tokenizer.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.ByteFallback()])
     return tokenizer
@@ -204,8 +206,10 @@ def test_a_response_lies_between_the_generation_prompt_and_the_closing_ids(name)
     encoder, tokenizer = model(name)
     text = tokenizer.apply_chat_template(PROMPT, tokenize=False, add_generation_prompt=True)
     text = text.removeprefix(tokenizer.bos_token or "").removesuffix("<think>\n")
-    prompt_ids, encoding = tokenizer.encode(text, add_special_tokens=False), encoder.encode(CHAT)
-    ids, added = encoding.input_ids.tolist(), tokenizer.added_tokens_decoder
+    prompt_ids = tokenizer.encode(text, add_special_tokens=False)
+    encoding = encoder.encode(CHAT)
+    ids = encoding.input_ids.tolist()
+    added = tokenizer.added_tokens_decoder
     # The prompt's last token may merge with the response.
     assert ids[encoding.n_bos : encoding.prompt_len] in (prompt_ids, prompt_ids[:-1])
     special = [i for i in ids[encoding.prompt_len :] if i in added and added[i].special]
@@ -222,7 +226,8 @@ def test_the_end_of_the_prompt_is_found_in_text_and_ids_too(name):
 @pytest.mark.thorough
 @every_family
 def test_the_text_of_any_policy_is_scored_as_its_chat(name):
-    response_text, greeting = "It is **4**.\n1. Sure", [user("Hi"), answer("Ho")]
+    response_text = "It is **4**.\n1. Sure"
+    greeting = [user("Hi"), answer("Ho")]
     for policy, earlier in product(FAMILIES.values(), ([], greeting, [system("Be terse.")])):
         chat = [*earlier, user("What is 2 + 2?\n\n- a"), answer(response_text)]
         if (ids := pipeline_ids(FAMILIES[name], chat)) and pipeline_ids(policy, chat):
@@ -241,7 +246,8 @@ def test_the_text_of_any_policy_is_scored_as_its_chat(name):
 
 def markers_of(tokenizer):
     """Return the special tokens, and the added tokens that the template writes, by id."""
-    added, written = tokenizer.added_tokens_decoder.items(), tokenizer.chat_template
+    added = tokenizer.added_tokens_decoder.items()
+    written = tokenizer.chat_template
     return {
         i: t.content for i, t in added if t.special or (t.content.strip() and t.content in written)
     }
@@ -250,7 +256,8 @@ def markers_of(tokenizer):
 def assert_stays_text(name, chat_with, injected):
     tokenizer = model(name)[1]
     markers = markers_of(tokenizer)
-    forged, baseline = encode_ids(name, chat_with(injected)), encode_ids(name, chat_with("0"))
+    forged = encode_ids(name, chat_with(injected))
+    baseline = encode_ids(name, chat_with("0"))
     assert [i for i in forged if i in markers] == [i for i in baseline if i in markers]
     assert forged == baseline or tokenizer.decode(forged).count(injected) > tokenizer.decode(
         baseline
@@ -334,7 +341,9 @@ REJECTED = {
 def test_a_chat_that_the_template_cannot_render_is_rejected_with_the_reason(reason):
     name, chat = REJECTED[reason]
     good, rejected = model(name)[0].encode_all([PROMPT, chat])
-    assert (type(good), type(rejected), rejected.item) == (Encoding, InvalidInput, 1)
+    assert type(good) is Encoding
+    assert type(rejected) is InvalidInput
+    assert rejected.item == 1
     assert reason in rejected.message
 
 

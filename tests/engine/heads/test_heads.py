@@ -24,7 +24,9 @@ from cluster.rlhf.training.model import load_starting_model
 from cluster.types import EncodedBatch
 
 PRMS = QWEN, RLHFLOW, SKYWORK = "Qwen2.5-Math-PRM", "RLHFlow's PRM", "Skywork-o1-Open-PRM"
-TRL, OPENRLHF, INTERNLM2 = "LLaMA-Factory, TRL", "OpenRLHF, normalised", "InternLM2-Reward"
+TRL = "LLaMA-Factory, TRL"
+OPENRLHF = "OpenRLHF, normalised"
+INTERNLM2 = "InternLM2-Reward"
 CHAT = [QUESTION, answer("It is 36.")]
 
 
@@ -93,7 +95,8 @@ def test_a_family_passes_verify(saved, name):
 def test_rewards_are_batch_invariant_with_and_without_the_prefix_cache(saved, name):
     engine = load_engine(saved(name), head=FAMILIES[name].named, min_shared_tokens=1)
     encodings = engine.encoder.encode_all(CHATS)
-    together, hits = rewards(engine, encodings), engine.prompt_stats.hits
+    together = rewards(engine, encodings)
+    hits = engine.prompt_stats.hits
     assert alone(engine, encodings) == together
     assert engine.prompt_stats.hits > hits
     engine.prefix_cache.clear()
@@ -105,14 +108,16 @@ def test_a_score_names_its_objectives(saved, model):
     ungated = FAMILIES["ArmoRM"]._replace(formula=heads.row("regression_layer"))
     [expected] = published(saved("ArmoRM"), ungated, scorer.encode([CHAT]))
     names, values = zip(*scorer.score([CHAT])[0].objectives.items(), strict=True)
-    assert (names[0], names[-1]) == ("helpsteer-helpfulness", "code-readability")
+    assert names[0] == "helpsteer-helpfulness"
+    assert names[-1] == "code-readability"
     assert values == pytest.approx(expected, abs=1e-4)
 
 
 def test_each_step_of_the_last_response_has_its_text_position_and_reward(saved, model):
     scorer, _ = model(QWEN, dtype="float32")
     chat = [system("End each step with <extra_0>."), *CHATS[0], *CHATS[1]]
-    [encoding], [score] = scorer.encode([chat]), scorer.score([chat])
+    [encoding] = scorer.encode([chat])
+    [score] = scorer.score([chat])
     [expected] = published(saved(QWEN), FAMILIES[QWEN]._replace(formula=heads.steps), [encoding])
     assert [step.text for step in score.steps] == ["12 is a dozen.", "It is 36."]
     assert {encoding.input_ids[step.position] for step in score.steps} == {STEP_ID}
@@ -140,7 +145,8 @@ def test_skywork_gets_each_line_tokenized_by_itself(model):
     scorer, tokenizer = model(SKYWORK)
     question, response = pair = "Is it 3?\n\nSay. ", "1 and 2.\n\n So:\nyes <|eot_id|>."
     as_text = {"add_special_tokens": False, "split_special_tokens": True}
-    ids, ends = tokenizer.encode(f"{question}\n"), []
+    ids = tokenizer.encode(f"{question}\n")
+    ends = []
     for line in response.split("\n"):
         ids += tokenizer.encode(line, **as_text) + tokenizer.encode("\n", **as_text)
         ends.append(len(ids) - 1)
@@ -180,7 +186,8 @@ def test_a_reranker_gets_the_query_and_document_in_its_prompt_format(model, task
 
 
 def test_worldpm_always_gets_a_system_message_and_skywork_v2_never(model):
-    terse, empty = [system("Be terse."), *CHAT], [system(""), *CHAT]
+    terse = [system("Be terse."), *CHAT]
+    empty = [system(""), *CHAT]
     for name, seen in {"WorldPM": [empty, terse], "Skywork-Reward-V2": [CHAT, CHAT]}.items():
         scorer, tokenizer = model(name)
         assert encode_ids(scorer, CHAT, terse) == tokenizer.apply_chat_template(seen).input_ids
@@ -207,7 +214,9 @@ def test_a_chat_without_the_tokens_that_the_head_reads_gets_an_error(
 ):
     scorer, _ = model(name, max_tokens=100, truncate="left")
     good, bad = scorer.score([CHATS[0], conversation])
-    assert (type(good.reward), type(bad), bad.item) == (float, InvalidInput, 1)
+    assert type(good.reward) is float
+    assert type(bad) is InvalidInput
+    assert bad.item == 1
     assert reason in bad.message
 
 
@@ -262,7 +271,8 @@ def score_chats(folder):
     [("", "rwtransformer."), ("", "transformer."), ("", ""), ("_orig_mod.module.", "model.")],
 )
 def test_a_backbone_saved_under_a_trainers_prefix_loads(save, saved, wrapper, body):
-    plain, folder = saved("DeepSpeed-Chat"), save(FAMILIES["DeepSpeed-Chat"])
+    plain = saved("DeepSpeed-Chat")
+    folder = save(FAMILIES["DeepSpeed-Chat"])
     weights = load_file(plain / "model.safetensors")
     del weights["lm_head.weight"]
     renamed = {wrapper + name.replace("model.", body): each for name, each in weights.items()}
@@ -272,7 +282,8 @@ def test_a_backbone_saved_under_a_trainers_prefix_loads(save, saved, wrapper, bo
 
 @pytest.mark.parametrize("file", ["pytorch_model.bin", "value_head.bin"])
 def test_a_pickled_head_scores_as_in_safetensors(save, saved, file):
-    folder, weights = save(PLAIN), SUMMARY
+    folder = save(PLAIN)
+    weights = SUMMARY
     if file == "pytorch_model.bin":
         weights = load_file(saved(TRL) / "model.safetensors")
         (folder / "model.safetensors").unlink()
@@ -281,7 +292,8 @@ def test_a_pickled_head_scores_as_in_safetensors(save, saved, file):
 
 
 def test_a_llama_factory_adapter_uses_its_value_head_file(tmp_path, save):
-    peft, base = pytest.importorskip("peft"), save(PLAIN)
+    peft = pytest.importorskip("peft")
+    base = save(PLAIN)
     save_adapter(tmp_path, base, auto=AutoModelForCausalLM, task_type="CAUSAL_LM")
     save_file(SUMMARY, tmp_path / "value_head.safetensors")
     adapted = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32)

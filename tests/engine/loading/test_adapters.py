@@ -64,7 +64,8 @@ def set_base(folder, name):
 def test_an_adapter_with_a_head_matches_the_pipeline(tmp_path, language_model, numerics):
     save_with_head(tmp_path, language_model, use_rslora=True, rank_pattern={"v_proj": 2})
     report = verify(EngineConfig(model=str(tmp_path), numerics=numerics))
-    assert (report.passed, report.info.not_packed) == (True, ""), report.findings
+    assert report.passed is True, report.findings
+    assert report.info.not_packed == "", report.findings
 
 
 def test_the_engine_and_verify_load_an_adapters_whole_modules_as_peft_does(
@@ -106,7 +107,8 @@ def test_a_missing_peft_package_is_reported_with_the_install_command(adapters, m
     with pytest.raises(ModelRefused, match=r"pip install -e '\.\[train\]'"):
         load_engine(adapters["helpful"])
     *_, last = model_checks(EngineConfig(model=adapters["helpful"]))
-    assert (last.name, last.state) == ("config", "problem")
+    assert last.name == "config"
+    assert last.state == "problem"
 
 
 def add_layer(folder):
@@ -129,10 +131,8 @@ INVALID_ADAPTERS = {
 
 def assert_rejected_on_running_engine(folder, adapters, base, reason):
     engine = load_engine(base, adapters={"helpful": adapters["helpful"]})
-    before, more = (
-        rewards_of_adapter(engine, "helpful"),
-        {**engine.config.adapters, "broken": str(folder)},
-    )
+    before = rewards_of_adapter(engine, "helpful")
+    more = {**engine.config.adapters, "broken": str(folder)}
     with pytest.raises(ModelRefused, match=f"adapter 'broken': .*{reason}"):
         engine.with_adapters(replace(engine.config, adapters=more))
     assert rewards_of_adapter(engine, "helpful") == before
@@ -189,7 +189,8 @@ def test_an_adapter_that_changes_its_base_is_served_only_alone(
     *_, last = model_checks(
         EngineConfig(model=str(random_checkpoint), adapters={"a": str(tmp_path)})
     )
-    assert (last.name, last.state) == ("adapter a", "problem")
+    assert last.name == "adapter a"
+    assert last.state == "problem"
 
 
 @pytest.mark.parametrize("init", ["pissa", "olora"])  # One replaces `data`, one writes in place.
@@ -240,7 +241,8 @@ def test_editing_an_adapter_in_the_model_folder_changes_the_revision(tmp_path, r
     after = load_engine(folder)
     assert rewards_of_adapter(before) != rewards_of_adapter(after)
     assert before.info.revision != after.info.revision
-    assert (before.changed(), after.changed()) == ({""}, set())
+    assert before.changed() == {""}
+    assert after.changed() == set()
 
 
 @pytest.mark.thorough
@@ -252,8 +254,10 @@ def test_an_adapter_that_is_saved_again_is_loaded_again(tmp_path, random_checkpo
     engine = load_engine(random_checkpoint, adapters=named)
     before = rewards_of_adapter(engine, "kind")
     edit_weights(tmp_path, lambda weights: [each.mul_(2) for each in weights.values()], WEIGHTS)
-    again, alone = engine.with_adapters(engine.config), load_engine(tmp_path)
-    assert (engine.changed(), again.changed()) == ({"kind"}, set())
+    again = engine.with_adapters(engine.config)
+    alone = load_engine(tmp_path)
+    assert engine.changed() == {"kind"}
+    assert again.changed() == set()
     assert again.adapters["other"] is engine.adapters["other"]
     assert (
         rewards_of_adapter(engine, "kind")
@@ -277,7 +281,9 @@ def test_adapters_share_the_weights_and_prefix_cache_of_their_base(random_checkp
     for name in ("", "", *adapters):
         rewards(engine, chats(engine, name)[:1])
     stats = engine.prompt_stats
-    assert (stats.hits, stats.misses, stats.prompts) == (1, 3, 3)
+    assert stats.hits == 1
+    assert stats.misses == 3
+    assert stats.prompts == 3
 
 
 @pytest.mark.thorough

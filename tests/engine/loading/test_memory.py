@@ -55,7 +55,8 @@ def test_doctor_and_the_loader_reject_an_oversized_model_with_one_message(
     monkeypatch.delattr("cluster.engine.model.model.load_module")
     with pytest.raises(ModelRefused, match="does not fit") as refusal:
         load_engine(random_checkpoint)
-    assert (check.state, check.found) == ("problem", str(refusal.value))
+    assert check.state == "problem"
+    assert check.found == str(refusal.value)
 
 
 CGROUPS = {
@@ -95,7 +96,8 @@ def test_a_row_count_is_probed_on_first_use_and_skipped_if_it_differs(
     random_checkpoint, monkeypatch
 ):
     skip_if_blas_rounds_by_row_position()
-    probed, computed = [], []
+    probed = []
+    computed = []
 
     def differs_at_1024(rows, *_):
         probed.append(len(rows))
@@ -110,7 +112,8 @@ def test_a_row_count_is_probed_on_first_use_and_skipped_if_it_differs(
         probed.clear()
         engine.prefix_cache.clear()
         rewards(engine, unrelated(1000))
-        assert (set(probed), computed[-1]) == (expected_probes, 1152)
+        assert set(probed) == expected_probes
+        assert computed[-1] == 1152
 
 
 @pytest.mark.parametrize("numerics", ["invariant", "reference"])

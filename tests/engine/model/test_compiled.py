@@ -63,7 +63,8 @@ def test_graphs_run_only_for_packed_inference_within_the_captured_sizes(graphed,
         assert recorder.launched == launches
     graphed.model.requires_grad_()(pack(unrelated(256))).sum().backward()
     graphed.model.use_transformers_forward()
-    assert (recorder.launched, graphed.model.graphs) == (0, {})
+    assert recorder.launched == 0
+    assert graphed.model.graphs == {}
 
 
 def test_no_graphs_are_captured_on_a_cpu(load):
@@ -73,20 +74,23 @@ def test_no_graphs_are_captured_on_a_cpu(load):
 @pytest.mark.thorough
 @pytest.mark.parametrize("host", ["reads a value", "counts"])
 def test_a_model_that_cannot_be_captured_runs_without_graphs(random_checkpoint, caplog, host):
-    model, runs = engine_as_on_gpu(random_checkpoint, "invariant").model, count(1)
+    model = engine_as_on_gpu(random_checkpoint, "invariant").model
+    runs = count(1)
     hook, reason = {
         "reads a value": (lambda _, __, out: out * out.max().item(), "RuntimeError: operation not"),
         "counts": (lambda _, __, out: out * next(runs), "ModelRefused: the graph for 512"),
     }[host]
     model.module.base_model.layers[1].mlp.register_forward_hook(hook)
     capture_graphs(model, (256, 512), 2048, EmulatedRecorder())
-    assert (model.graphs, caplog.text.count(f"without CUDA graphs: {reason}")) == ({}, 1)
+    assert model.graphs == {}
+    assert caplog.text.count(f"without CUDA graphs: {reason}") == 1
 
 
 @pytest.mark.slow
 def test_layers_compile_once_before_capture_and_give_the_same_rewards(random_checkpoint):
     """No row count equals a layer's width, or the compiler would assume that it always does."""
-    calls, seen = [group(1, 700, 20), group(2, 50, 90), group(5, 20, 60)], Mock()
+    calls = [group(1, 700, 20), group(2, 50, 90), group(5, 20, 60)]
+    seen = Mock()
 
     def compiler(graph, inputs):
         seen.compile()
@@ -107,7 +111,8 @@ def test_layers_compile_once_before_capture_and_give_the_same_rewards(random_che
 
 @pytest.mark.slow
 def test_the_real_compiler_gives_the_rewards_of_plain_transformers(smallest_checkpoint):
-    settings, call = {"dtype": "float32", "numerics": "fast"}, group(2, 50, 90)
+    settings = {"dtype": "float32", "numerics": "fast"}
+    call = group(2, 50, 90)
     compiled = load_engine(smallest_checkpoint, layers="compiled", **settings)
     reference = load_engine(smallest_checkpoint, **settings | {"numerics": "reference"})
     assert "compiled" in compiled.info.execution_plan

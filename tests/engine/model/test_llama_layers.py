@@ -69,7 +69,8 @@ def chats():
 @pytest.mark.thorough
 @pytest.mark.parametrize("family", FAMILIES)
 def test_fused_layers_are_as_accurate_as_transformers_layers(family):
-    model, batch = PackedRewardModel(build(family), "invariant"), pack(chats(), "invariant")
+    model = PackedRewardModel(build(family), "invariant")
+    batch = pack(chats(), "invariant")
     before = {name: p.clone() for name, p in model.module.named_parameters()}
     with torch.inference_mode():
         own = model.compute_pooled(batch).float()
@@ -106,7 +107,8 @@ def test_float32_states_do_not_depend_on_the_bucket_size():
     configure_layers(model, 2048)
     if not model.row_sizes:
         pytest.skip("matmuls are not batch-invariant on this device")
-    chat, others = chats()[0], (Encoding(np.zeros(n, np.int32)) for n in range(1, 400, 32))
+    chat = chats()[0]
+    others = (Encoding(np.zeros(n, np.int32)) for n in range(1, 400, 32))
     with torch.inference_mode():
         expected = model.compute_pooled(pack([chat], "invariant"))[0]
         for other in others:
@@ -118,12 +120,14 @@ def test_float32_states_do_not_depend_on_the_bucket_size():
 def test_a_long_batch_runs_its_row_wise_steps_in_pieces_with_the_same_bits(
     family, kernels, monkeypatch
 ):
-    model, batch = PackedRewardModel(build(family).float(), "invariant"), pack(chats(), "invariant")
+    model = PackedRewardModel(build(family).float(), "invariant")
+    batch = pack(chats(), "invariant")
     model.fused_layers = build_fused_layers(model.module, kernels)
     configure_layers(model, 2048, "model")
     if not model.row_sizes or model.row_sizes[0] > 256:
         pytest.skip("small matmuls are not batch-invariant on this device")
-    seen, run_mlp = [], LlamaLayers._run_mlp
+    seen = []
+    run_mlp = LlamaLayers._run_mlp
     with torch.inference_mode():
         whole = model.compute_pooled(batch)
         model.row_sizes = model.row_sizes[:1]
@@ -135,7 +139,8 @@ def test_a_long_batch_runs_its_row_wise_steps_in_pieces_with_the_same_bits(
 
 
 def test_non_contiguous_rotary_embeddings_give_the_same_result():
-    model, batch = tuned(), pack(chats(), "fast")
+    model = tuned()
+    batch = pack(chats(), "fast")
     rotary = model.module.base_model.rotary_emb
 
     class Strided(nn.Module):
@@ -149,7 +154,8 @@ def test_non_contiguous_rotary_embeddings_give_the_same_result():
 
 
 def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
-    model, sizes = tuned(), []
+    model = tuned()
+    sizes = []
     for matmul in model.fused_layers.list_matmuls():
 
         def counted(x, forward=matmul.forward):
@@ -249,7 +255,8 @@ def test_merged_weights_are_held_once_and_follow_updates_and_sleep(family, stora
 
 def test_fp8_inputs_are_rounded_as_in_the_transformers_forward():
     """Tokens attend only to themselves: a tie may round either way, and must not spread."""
-    module, ids_T = stored_as("fp8"), torch.arange(50)
+    module = stored_as("fp8")
+    ids_T = torch.arange(50)
     with torch.inference_mode():
         expected = module.base_model(ids_T[:, None]).last_hidden_state[:, 0]
 

@@ -24,13 +24,15 @@ ROLLOUTS = [
     Rollout((0, 7, 8, 9, 10), (50, 3), True),
     Rollout((0, 30, 31), (40, 41), True),
 ]
-GROUPS, REWARDS = [0, 0, 1, 0, 1], [3.0, 30.0, 1.5, -3.0, 0.5]
+GROUPS = [0, 0, 1, 0, 1]
+REWARDS = [3.0, 30.0, 1.5, -3.0, 0.5]
 SHAPED = torch.tensor([3.0, 10.0, 0.5, -3.0, 0.5])  # one clipped, one penalized for truncation
 SAMPLING = Sampling(n=2, max_new_tokens=24, temperature=0.7)
 LOSS = LossConfig(kl_coef=0.5, kl_target=100.0, kl_horizon=10, gamma=0.9, lam=0.8)
 CONFIG = PpoConfig(sampling=SAMPLING, loss=LOSS, num_ppo_epochs=1, lr=1e-3, max_grad_norm=1e9)
 PROMPTS = [[{"role": "user", "content": f"Say {10**i}."}] for i in range(4)]
-ZERO, ONE = torch.zeros(1, 1), torch.ones(1, 1)
+ZERO = torch.zeros(1, 1)
+ONE = torch.ones(1, 1)
 
 
 def updated_once(policy, **changes):
@@ -87,10 +89,12 @@ def expected_group_advantages(estimator, costs):
 @pytest.mark.parametrize("name", ["gae", "grpo", "rloo"])
 def test_an_update_follows_the_published_objective_for_any_micro_batch(small_policy, name, micro):
     learner = updated_once(small_policy, advantage_estimator=name, micro_train_batch_size=micro)
-    start, weights = Policy.load(str(small_policy)), list(learner.policy.module.parameters())
+    start = Policy.load(str(small_policy))
+    weights = list(learner.policy.module.parameters())
     kls = [log_probs(learner.policy, one) - log_probs(start, one) for one in ROLLOUTS]
     kl_coef = 0.5 * (1 - 0.2 * 5 / 10)  # lowered, since the KL was below its target
-    kl, costs = torch.cat(kls), [kl_coef * one.detach() for one in kls]
+    kl = torch.cat(kls)
+    costs = [kl_coef * one.detach() for one in kls]
     advantages, value_loss = (
         expected_gae(learner.critic, costs)
         if name == "gae"
@@ -159,7 +163,8 @@ def test_comparing_responses_needs_more_than_one_per_prompt(small_policy, settin
 
 
 def test_a_rollout_depends_only_on_weights_prompts_and_seed(small_policy):
-    worker, policy = RolloutWorker(str(small_policy)), Policy.load(str(small_policy))
+    worker = RolloutWorker(str(small_policy))
+    policy = Policy.load(str(small_policy))
     start = export_weights(policy)
     changed = {name: value * 1.5 for name, value in start.items()}
     calls = (start, "a"), (changed, "b"), (start, "a"), ({}, "a")
@@ -175,15 +180,19 @@ def test_the_checkpoints_own_generation_settings_change_no_sample(tmp_path, smal
     filters["suppress_tokens"] = list(range(40, 120))
     file = shutil.copytree(small_policy, tmp_path / "policy") / "generation_config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | filters))
-    plain, filtered = Policy.load(str(small_policy)), Policy.load(str(file.parent))
+    plain = Policy.load(str(small_policy))
+    filtered = Policy.load(str(file.parent))
     assert plain.sample(PROMPTS, SAMPLING, seed=7) == filtered.sample(PROMPTS, SAMPLING, seed=7)
 
 
 def test_a_bfloat16_policy_samples_from_the_float32_weights_that_are_trained(small_policy):
     policy = updated_once(small_policy, bf16=True).policy
-    sent, worker = export_weights(policy, bf16=True), RolloutWorker(str(small_policy), bf16=True)
-    assert (policy.module.dtype, {one.itemsize for one in sent.values()}) == (torch.float32, {2})
-    held, trained = worker._policy.module.state_dict(), policy.module.bfloat16().state_dict()
+    sent = export_weights(policy, bf16=True)
+    worker = RolloutWorker(str(small_policy), bf16=True)
+    assert policy.module.dtype == torch.float32
+    assert {one.itemsize for one in sent.values()} == {2}
+    held = worker._policy.module.state_dict()
+    trained = policy.module.bfloat16().state_dict()
     assert not torch.equal(held["lm_head.weight"], trained["lm_head.weight"])
     worker.rollouts(sent, "a", PROMPTS[:1], SAMPLING, 0)
     torch.testing.assert_close(held, trained, atol=0, rtol=0)

@@ -104,7 +104,8 @@ def test_a_service_without_a_model_may_have_another_scoring_version(settings, cl
     earlier = altered(client, lambda score, *_: replace(score, model="", scoring_version=2))
     earlier.model.remote.return_value = ray.put(replace(NO_MODEL_INFO, scoring_version=2))
     service = parse_config(ClusterConfig, {"rewards": {"brief": {"rule": {"length": {"max": 9}}}}})
-    config, steps = parse_config(PpoRun, settings | {"ppo": PPO | {"steps": 1}}), []
+    config = parse_config(PpoRun, settings | {"ppo": PPO | {"steps": 1}})
+    steps = []
     run.run_ppo(config, earlier, steps.append, plan=RewardPlan.from_config(service))
     assert [step.scoring_version for step in steps] == [2]
 
@@ -117,7 +118,8 @@ def test_a_service_with_group_rewards_gets_the_responses_to_each_prompt_as_a_gro
             sent.append((ray.get(chats), groups))
         return client.score.remote(chats)
 
-    sent, recording = [], Mock(**{"score.remote": remote})
+    sent = []
+    recording = Mock(**{"score.remote": remote})
     rewards = {"model": {"model": True}, "brief": {"rule": {"relative_length": "answer"}}}
     plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
     run.run_ppo(parse_config(PpoRun, settings | {"ppo": PPO | {"steps": 1}}), recording, plan=plan)
@@ -179,8 +181,11 @@ def test_unscored_responses_are_excluded_and_too_many_abort_the_run(settings, cl
         return replace(score, reward=2.0) if index % 3 else InvalidInput("no")
 
     [row] = train(settings, altered(client, reject_a_third), steps=1, chunk=6)
-    assert (row.responses, row.failed, row.failures) == (12, 4, {"invalid_input": 4})
-    assert (row.reward, row.reward_std) == (2.0, 0.0)
+    assert row.responses == 12
+    assert row.failed == 4
+    assert row.failures == {"invalid_input": 4}
+    assert row.reward == 2.0
+    assert row.reward_std == 0.0
     assert capsys.readouterr().out.count("is not trained on: no [invalid_input]") == 1
     with pytest.raises(InvalidInput, match="no"):
         train(settings, altered(client, reject_a_third), chunk=6, max_failed_share=0.3)
@@ -253,7 +258,8 @@ def test_the_control_learns_from_the_same_responses_with_their_rewards_shuffled(
         [report] = train_ppo(config)
     assert service.call_args.args[0].engine == config.reward
     (responses, rewards), (same, shuffled) = (call.args[1:3] for call in update.call_args_list)
-    assert (responses, sorted(rewards)) == (same, sorted(shuffled))
+    assert responses == same
+    assert sorted(rewards) == sorted(shuffled)
     assert rewards != shuffled
     for folder in (report.folder, report.folder / "control"):
         assert (folder / "ppo.png").read_bytes().startswith(b"\x89PNG")

@@ -32,7 +32,8 @@ from cluster.types import EncodedBatch
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
-LATE, FAILED = "deadline_exceeded", "scoring_failed"
+LATE = "deadline_exceeded"
+FAILED = "scoring_failed"
 SERIALS = count(1000)
 
 
@@ -52,10 +53,16 @@ class Service:
         self.errors_on = {}  # the error of every item, by replica
         self.n_holds = 0
         self.starved = set()  # replicas whose known-answer check lacks memory
-        self.revision, self.load, self.computed_tokens = "r1", "first", 0
-        self.batches, self.targets = [], []  # the ids and the replica of each batch
-        self._access, self._deaths = defaultdict(ExclusiveAccess), defaultdict(asyncio.Event)
-        self.app_name, self.deployment_name = "app", "scripted"
+        self.revision = "r1"
+        self.load = "first"
+        self.computed_tokens = 0
+        # the ids and the replica of each batch
+        self.batches = []
+        self.targets = []
+        self._access = defaultdict(ExclusiveAccess)
+        self._deaths = defaultdict(asyncio.Event)
+        self.app_name = "app"
+        self.deployment_name = "scripted"
         routers["app", "scripted"] = self
         self.config = ClusterConfig(
             engine=EngineConfig(token_budget=budget),
@@ -66,7 +73,8 @@ class Service:
 
     async def result(self, *ids, at=0, deadline_s=None, priority=0, wait=False, job=None, **form):
         await sleep(at)
-        batch, deadline = make_batch(*ids, **form), Deadline.after(deadline_s)
+        batch = make_batch(*ids, **form)
+        deadline = Deadline.after(deadline_s)
         return await self.batcher.score_batch(batch, priority, deadline, wait, job)
 
     async def rewards(self, *ids, cancel_at=3600, **options):
@@ -103,8 +111,10 @@ class Service:
         return await self._access[only].hold()
 
     async def score_bytes(self, batch, hold=None, *, only):
-        encodings, access = protocol.from_bytes(batch).encodings(), self._access[only]
-        ids, adapter = [int(e.input_ids[0]) for e in encodings], encodings[0].adapter
+        encodings = protocol.from_bytes(batch).encodings()
+        access = self._access[only]
+        ids = [int(e.input_ids[0]) for e in encodings]
+        adapter = encodings[0].adapter
         self.batches.append(ids)
         self.targets.append(only)
         await self._wait_while_frozen(only)
@@ -199,7 +209,8 @@ async def test_many_streams_get_few_parts_unless_batches_are_slow(takes_s, n_str
 
     service = Service(takes_s=takes_s)
     for parts in await gather(*(read() for _ in range(n_streams))):
-        assert (len(parts), sorted(i for part in parts for i in part)) == (n_parts, [*range(40)])
+        assert len(parts) == n_parts
+        assert sorted(i for part in parts for i in part) == [*range(40)]
 
 
 async def test_an_error_affects_one_item_and_is_not_cached(service):
@@ -266,13 +277,16 @@ async def test_results_are_cached_only_while_their_weights_are_served():
     for revision, load in (("r2", "new"), ("r1", "rolled back"), ("r1", "other files")):
         source = Source("m", revision, "invariant")
         await service.batcher.weights_loaded([service.load, load], source)
-        service.revision, service.load = revision, load
+        service.revision = revision
+        service.load = load
         assert await is_scored_again(1), load
         assert not await is_scored_again(1)
-    service.revision, service.load = "r2", "new"
+    service.revision = "r2"
+    service.load = "new"
     assert await is_scored_again(2, 2), "results of old weights are not cached"
     assert not await is_scored_again(1), "and they do not clear the cache"
-    service.revision, service.load = "r3", "never announced"
+    service.revision = "r3"
+    service.load = "never announced"
     assert await is_scored_again(3, 1)
 
 
@@ -304,8 +318,11 @@ async def test_a_full_queue_admits_only_retries_and_waiting_calls():
     with pytest.raises(InvalidInput):
         await service.rewards(77, priority=10**400)
     state = await service.batcher.state()
-    assert (state.queued_tokens, state.waiting_tokens, state.running_tokens) == (4, 2, 16)
-    assert (await taken, await service.rewards(77)) == ([[1, 2], [1, 2], [3]], [77])
+    assert state.queued_tokens == 4
+    assert state.waiting_tokens == 2
+    assert state.running_tokens == 16
+    assert await taken == [[1, 2], [1, 2], [3]]
+    assert await service.rewards(77) == [77]
     assert service.batches == [[1, 2, 3], [77]]
 
 
@@ -460,7 +477,9 @@ async def test_a_batch_that_did_not_cause_its_failure_is_retried(next_errors, re
     service.next_errors += next_errors
     assert await service.rewards(1) == [1]
     totals = await service.batcher.totals()
-    assert (totals.retries, totals.items, totals.batches) == (retries, 1, 1)
+    assert totals.retries == retries
+    assert totals.items == 1
+    assert totals.batches == 1
     assert (await service.batcher.state()).running_tokens == 0
 
 
@@ -523,12 +542,14 @@ async def test_a_frozen_replicas_batches_are_hedged_or_finish_when_it_recovers()
     service = Service("ab", budget=2, takes_s=0.1)
     service.frozen = {"a"}
     assert await service.rewards(*range(12), cancel_at=5) == [*range(12)], "long before it is late"
-    assert (service.targets.count("a"), await list_unresponsive(service)) == (2, ("a",))
+    assert service.targets.count("a") == 2
+    assert await list_unresponsive(service) == ("a",)
     service.frozen = {"a", "b"}
     waiting = create_task(service.rewards(20, 21, 22))
     assert await list_unresponsive(service, at=100) == ("a", "b")
     service.frozen = {"b"}
-    assert (await waiting, await list_unresponsive(service)) == ([20, 21, 22], ("b",))
+    assert await waiting == [20, 21, 22]
+    assert await list_unresponsive(service) == ("b",)
 
 
 @pytest.mark.parametrize(("raises", "by"), [({}, 70), ({"b": RuntimeError()}, 110)])
@@ -536,8 +557,10 @@ async def test_an_overdue_batch_is_hedged_and_the_first_reward_wins(raises, by):
     service = Service(takes_s=100, stuck_after_s=60, max_attempts=1)
     waiting = create_task(service.rewards(1, cancel_at=by))
     assert await list_unresponsive(service, at=61) == ("a",)
-    service.takes_s["b"], service.raises = 1, raises
-    assert (await waiting, service.targets) == ([1], ["a", "b"])
+    service.takes_s["b"] = 1
+    service.raises = raises
+    assert await waiting == [1]
+    assert service.targets == ["a", "b"]
     assert await list_unresponsive(service, at=50) == ()
     assert (await service.batcher.totals()).items == 1
 
@@ -565,7 +588,9 @@ async def test_a_batcher_is_unhealthy_only_if_work_waits_for_a_responsive_idle_r
     service = Service(budget=2, takes_s=50)
     await gather(service.rewards(1, 2, 3), stays_healthy(service))
     await stays_healthy(service)
-    service.takes_s, service.frozen = {}, {"a"}  # Serve's router has lost sight of it
+    # Serve's router has lost sight of it
+    service.takes_s = {}
+    service.frozen = {"a"}
     waiting = create_task(service.rewards(4))
     await stays_healthy(service)
     service.frozen = set()

@@ -38,7 +38,9 @@ class Batcher:
     """
 
     def __init__(self, *script):
-        self.script, self.requests, self.score_bytes = list(script), [], self
+        self.script = list(script)
+        self.requests = []
+        self.score_bytes = self
         self.targets = []
 
     def remote(self, request, only=None):
@@ -67,7 +69,8 @@ def submit(monkeypatch):
             )
             for i in ids
         }
-        client, found = batcher_client.BatcherClient("app", wait=wait), {}
+        client = batcher_client.BatcherClient("app", wait=wait)
+        found = {}
         async for i, item in client.iter_results(encodings, CallOptions(deadline=deadline)):
             assert i not in found, "answered twice"
             assert isinstance(item, Score) or (item.item == i and message in item.message)
@@ -120,7 +123,8 @@ async def test_lost_or_rejected_requests_are_retried_until_they_succeed(submit, 
 @pytest.mark.parametrize(("error", "n_requests"), INTERNAL_ERRORS.values(), ids=INTERNAL_ERRORS)
 async def test_an_internal_error_fails_every_item_and_reveals_no_details(submit, error, n_requests):
     batcher = Batcher(error)
-    assert (await submit(batcher, 1, 2), len(batcher.requests)) == (["internal"] * 2, n_requests)
+    assert await submit(batcher, 1, 2) == ["internal"] * 2
+    assert len(batcher.requests) == n_requests
 
 
 @pytest.mark.parametrize("seconds", [4.0, 502_403.7, math.inf])
@@ -161,7 +165,9 @@ async def test_every_item_gets_a_result_if_the_submitting_task_is_cancelled(subm
 async def test_a_long_prompt_always_goes_to_one_batcher_unless_that_is_gone(submit, monkeypatch):
     ids = [Mock(unique_id=name) for name in "abc"]
     monkeypatch.setitem(routers, ("app", BATCHER), router := Mock(curr_replicas=ids))
-    whole, single, gone = Batcher({}), Batcher({}), Batcher(NotBegun(), {})
+    whole = Batcher({})
+    single = Batcher({})
+    gone = Batcher(NotBegun(), {})
     await submit(whole, *range(20), prompt_len=2000)
     assert sorted(whole.targets) == ["a", "b", "c"]
     router.curr_replicas.reverse()
@@ -180,7 +186,8 @@ def test_the_turns_of_an_episode_go_to_one_batcher():
 
 async def test_waiting_is_logged_once_per_interval_for_all_calls(monkeypatch, caplog):
     monkeypatch.setattr(app_handle, "find_serve_controller_id", lambda: None)
-    client, deadline = batcher_client.BatcherClient("app"), time.monotonic() + 35
+    client = batcher_client.BatcherClient("app")
+    deadline = time.monotonic() + 35
     calls = [client.fetch_reward_plan(deadline) for _ in range(50)]
     await asyncio.gather(*calls, return_exceptions=True)
     assert caplog.text.count("still waiting") == 3

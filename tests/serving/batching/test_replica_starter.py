@@ -9,7 +9,9 @@ import pytest
 from cluster.serving.batching import replica_starter
 from cluster.serving.runtime.scale_to_zero import Standby
 
-WAITING, IDLE, RUNNING = "w", ".", "r"
+WAITING = "w"
+IDLE = "."
+RUNNING = "r"
 
 
 @pytest.mark.parametrize(
@@ -34,7 +36,8 @@ async def test_demand_that_the_policy_leaves_unanswered_starts_a_replica(
     monkeypatch.setattr(
         replica_starter, "CachedCall", lambda poll, _: Mock(start=lambda: run(poll))
     )
-    polls, call = [], AsyncMock()
+    polls = []
+    call = AsyncMock()
 
     def run(poll):
         polls.append(asyncio.create_task(poll()))

@@ -23,7 +23,8 @@ def test_serve_sends_a_call_to_the_named_replica_without_reserving_a_slot(plain_
         sent.append((replica.replica_id.unique_id, with_rejection))
         return send(replica, request, with_rejection)
 
-    sent, send = [], RunningReplica.try_send_request
+    sent = []
+    send = RunningReplica.try_send_request
     handle = serve.get_deployment_handle(REPLICA, plain_app)
     handle.info.remote().result(timeout_s=TEST_TIMEOUT_S)
     ids = [each.unique_id for each in routers[plain_app, REPLICA].curr_replicas] * 2

@@ -18,7 +18,9 @@ from cluster.serving.batching.affinity import PREFIXES_PER_REPLICA, PrefixAffini
 from cluster.serving.batching.prefixes import BLOCK_TOKENS, compute_anchors, count_unique_tokens
 from cluster.serving.batching.scheduler import GROUP_BUDGETS, MAX_SKIPPED, Scheduler
 
-BUDGET, LIMIT, AGEING_S = 100, 300, 10.0
+BUDGET = 100
+LIMIT = 300
+AGEING_S = 10.0
 
 
 @dataclass(eq=False)
@@ -170,7 +172,8 @@ def test_removed_requests_are_freed():
 def test_one_priority_level_equals_ageing_s_of_waiting():
     s = scheduler()
     old = request(1, 0, 90)
-    in_time, too_late = request(2, 0, 90, priority=1), request(3, 0, 90, priority=1)
+    in_time = request(2, 0, 90, priority=1)
+    too_late = request(3, 0, 90, priority=1)
     for one, entered in ((old, 0.0), (in_time, AGEING_S - 1), (too_late, AGEING_S + 1)):
         s.add([one], entered)
     assert drain(s) == [[in_time], [old], [too_late]]
@@ -197,7 +200,8 @@ def test_overloaded_admits_nothing_and_sets_retry_after(waiting, tokens_per_s, w
     ],
 )
 def test_admission_limits(calls, wait):
-    s, serials = scheduler(max_queued_tokens=100), count()
+    s = scheduler(max_queued_tokens=100)
+    serials = count()
     for lengths in calls:
         s.add([request(1, 0, n_tokens, next(serials)) for n_tokens in lengths], 0.0, wait=wait)
     with pytest.raises(Overloaded, match="send fewer tokens at once"):
@@ -249,7 +253,8 @@ def test_a_batch_has_only_the_adapter_of_the_first_request():
 
 def test_a_cached_prompt_jumps_the_queue_but_not_the_first_request():
     s = scheduler()
-    first, second = request(1, 10, 60, 0), request(2, 10, 30, 1)
+    first = request(1, 10, 60, 0)
+    second = request(2, 10, 30, 1)
     known = request(3, 10, 30, 2)
     s.add([first, second, known], 0.0)
     assert s.take(prompts_of(known)) == [first]
@@ -280,7 +285,8 @@ def test_without_sharing_every_prompt_is_counted():
 
 
 def test_the_turns_of_an_episode_are_one_batch():
-    ids, lengths = np.arange(4000, dtype=np.int32), range(200, 4001, 200)
+    ids = np.arange(4000, dtype=np.int32)
+    lengths = range(200, 4001, 200)
     turns = [Request(Encoding(ids[:n], n - 100)) for n in lengths]
     s = Scheduler(SchedulerConfig(), 8192)
     s.add(turns, 0.0)
@@ -298,7 +304,8 @@ def test_a_shared_system_prompt_is_counted_once():
 
 
 def test_a_later_turn_goes_to_the_replica_with_its_longest_prefix():
-    affinity, ids = PrefixAffinity(), np.arange(900, dtype=np.int32)
+    affinity = PrefixAffinity()
+    ids = np.arange(900, dtype=np.int32)
     affinity.record("system prompt", [Encoding(np.append(ids[:200], ids[:99]), 250)])
     affinity.record("earlier turn", [Encoding(ids[:600], 550)])
     assert affinity.find_replicas(Encoding(ids, 800)) == {"earlier turn"}

@@ -94,12 +94,14 @@ def test_a_caller_of_the_actor_learns_about_accidental_groups_of_one(client):
         get(client.score.remote(chats, transforms=["centre"]))
     with pytest.warns(UserWarning, match="Pass `groups`"):
         scores = get(client.score.remote([(PROMPT, "4")] * 2 + chats, transforms=["centre"]))
-    assert (type(scores), len(scores)) == (list, 4)
+    assert type(scores) is list
+    assert len(scores) == 4
 
 
 def test_an_invalid_item_or_failed_reference_fails_only_that_item(client, encoder):
     task = ray.remote(num_cpus=0, max_retries=0)
-    broken, lost = task(lambda: 1 / 0).remote(), task(lambda: os._exit(1)).remote()
+    broken = task(lambda: 1 / 0).remote()
+    lost = task(lambda: os._exit(1)).remote()
     bad = [broken, ray.put([np.arange(3)] * 2), lost, [], [{"role": "user", "content": 5}], [10**6]]
     first, *failed, last = get(client.score.remote(["a", *bad, "b"]))
     assert rewards([first, last]) == expected(encoder, "ab")

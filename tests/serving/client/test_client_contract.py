@@ -39,7 +39,8 @@ class Blocking:
     """Runs the methods of an asyncio client to completion."""
 
     def __init__(self, client, runner):
-        self._client, self._runner = client, runner
+        self._client = client
+        self._runner = runner
 
     def __getattr__(self, name):
         return lambda *args, **kwargs: self._runner.run(
@@ -90,7 +91,8 @@ def describe_methods(cls):
 
 @pytest.mark.parametrize("name", EXTRA_METHODS)
 def test_every_client_has_exactly_the_methods_of_the_contract(name):
-    contract, methods = describe_methods(Client), describe_methods(getattr(cluster, name))
+    contract = describe_methods(Client)
+    methods = describe_methods(getattr(cluster, name))
     assert describe_methods(AsyncClient) == contract
     assert methods.keys() - contract.keys() == EXTRA_METHODS[name]
     assert {method: methods[method] for method in contract} == contract
@@ -106,7 +108,8 @@ def test_score_returns_a_reward_or_an_error_per_item(service, encoder):
     chats = [*CHATS, ChatWithTools(EPISODE)]
     results = service.score([*chats, []], priority=-3, deadline_s=TEST_TIMEOUT_S, step=1)
     assert summarize(results) == [*expected(encoder, chats), (InvalidInput, 6)]
-    assert (results[0].revision, results[0].turn_rewards) == ("r1", ())
+    assert results[0].revision == "r1"
+    assert results[0].turn_rewards == ()
     assert service.score([]) == []
     assert summarize(service.score(CHATS[:1], adapter="absent")) == [(UnknownAdapter, 0)]
     with pytest.raises(InvalidInput, match="item 1: the conversation is empty") as raised:
@@ -121,7 +124,8 @@ def test_the_roles_human_and_gpt_are_read_as_user_and_assistant(service, encoder
         others = [tuple(messages), np.array(messages), [SimpleNamespace(**m) for m in messages]]
         return [messages, ChatWithTools(messages), *pairs, *others]
 
-    chats, rewards = make_chats("human", "gpt"), expected(encoder, make_chats("user", "assistant"))
+    chats = make_chats("human", "gpt")
+    rewards = expected(encoder, make_chats("user", "assistant"))
     assert summarize(service.score(chats)) == rewards
     assert summarize(result for _, result in sorted(service.stream(chats))) == rewards
     assert service.score(chats[:1], per_turn=True)[0].turn_rewards == (rewards[0],)
@@ -156,7 +160,8 @@ def test_transforms_treat_the_responses_to_a_prompt_as_a_group(service):
 
 def test_episodes_are_compared_by_their_group_ids_and_reported_without_them(service):
     other = [*EPISODE[:2], {"role": "assistant", "content": "another way"}, *EPISODE[3:]]
-    chats, ids = [EPISODE, "text", other, [1, 2]], np.array(["task", 5, "task", 5], object)
+    chats = [EPISODE, "text", other, [1, 2]]
+    ids = np.array(["task", 5, "task", 5], object)
     scores = service.score(chats, transforms=["leave_one_out"], groups=ids)
     a, b, c, d = summarize(scores)
     assert [one.transformed_reward for one in scores] == pytest.approx([a - c, b - d, c - a, d - b])
@@ -205,7 +210,9 @@ def test_per_turn_rewards_equal_the_rewards_of_the_prefixes(service, encoder):
 
 def test_model_describes_what_is_served(service, byte_tokenizer):
     info = service.model()
-    assert (info.model, info.revision, info.fallbacks) == (byte_tokenizer, "r1", ())
+    assert info.model == byte_tokenizer
+    assert info.revision == "r1"
+    assert info.fallbacks == ()
 
 
 def test_reward_plan_is_none_without_a_composite_reward(service):
@@ -217,14 +224,16 @@ def test_reward_plan_is_none_without_a_composite_reward(service):
 def test_reward_plan_returns_the_deployed_composite_reward(ray_cluster, http_port):
     rewards = {"correct": {"rule": {"exact": {}}, "clip": [0, 1]}}
     config = parse_config(ClusterConfig, {"rewards": rewards, "total": {"gated": -1}})
-    deployed, url = RewardPlan.from_config(config), f"127.0.0.1:{http_port}/composite"
+    deployed = RewardPlan.from_config(config)
+    url = f"127.0.0.1:{http_port}/composite"
     deploy(config, "composite", {}, route_prefix="/composite")
     try:
         with client_of("composite") as actor:
             for name in EXTRA_METHODS:
                 with open_client(name, url, client=actor) as service:
                     plan = service.reward_plan(TEST_TIMEOUT_S)
-                assert (plan, plan.id) == (deployed, deployed.id), name
+                assert plan == deployed, name
+                assert plan.id == deployed.id, name
     finally:
         serve.delete("composite")
 

@@ -135,6 +135,7 @@ def test_status_of_another_version_is_read_through_the_service(plain_app, monkey
     monkeypatch.setattr(cluster, "__version__", "another")
     monkeypatch.setattr("cluster.serving.status.status.call_all_replicas", None)  # no direct probes
     reported = snapshot(plain_app, 60.0)
-    assert (reported.serves, reported.models) == (True, direct.models)
+    assert reported.serves is True
+    assert reported.models == direct.models
     assert reported.version == direct.version
     assert reported.totals.items >= direct.totals.items

@@ -23,7 +23,8 @@ from cluster.serving.http.app import build_http_app
 from cluster.serving.runtime.registry import register_service
 
 pytestmark = pytest.mark.ray
-APP, NAMESPACE = "plain", "reward-cluster"
+APP = "plain"
+NAMESPACE = "reward-cluster"
 EMPTY_ERROR = "item 1: the conversation is empty; give at least one message"
 
 
@@ -42,7 +43,8 @@ def test_connect_returns_one_actor_per_name_or_per_node(client, where, either_cl
 
 
 async def test_threads_and_tasks_share_one_service(client, encoder):
-    service, tasks = RewardService(client=client), AsyncRewardService(client=client)
+    service = RewardService(client=client)
+    tasks = AsyncRewardService(client=client)
     calls = [[f"text {n}", ("Hi", f"answer {n}")] for n in range(8)]
     threads = [asyncio.to_thread(service.score, call) for call in calls]
     results = await asyncio.gather(*threads, *map(tasks.score, calls))
@@ -97,7 +99,8 @@ def test_a_client_with_an_explicit_actor_fails_after_that_actor_exits(client):
     assert is_scored(service)
     disconnect(APP, name="gone")
     [(index, late)] = service.stream(["a"], deadline_s=0.5)
-    assert (index, type(late)) == (0, DeadlineExceeded)
+    assert index == 0
+    assert type(late) is DeadlineExceeded
     for call in (service.score, lambda chats: list(service.stream(chats))):
         with pytest.raises(NotReady, match="connect"):
             call(["a"])
@@ -106,8 +109,10 @@ def test_a_client_with_an_explicit_actor_fails_after_that_actor_exits(client):
 @pytest.fixture
 def stale_actor_lookups(monkeypatch):
     """Make Ray's name lookup return a killed actor three more times, as its cache can."""
-    dead, names = [], {}
-    kill, look_up = ray.kill, ray.get_actor
+    dead = []
+    names = {}
+    kill = ray.kill
+    look_up = ray.get_actor
 
     def kill_and_remember(actor, *, no_restart=True):
         kill(actor, no_restart=no_restart)

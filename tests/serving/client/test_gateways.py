@@ -35,13 +35,15 @@ class FlakyApp:
     """Wraps the service, and makes its next scoring requests fail as listed in `faults`."""
 
     def __init__(self, app):
-        self.app, self.faults = app, []
+        self.app = app
+        self.faults = []
 
     async def __call__(self, scope, receive, send):
         if scope["path"] != "/v1/score" or not self.faults:
             await self.app(scope, receive, send)
             return
-        fault, transport = self.faults.pop(0), send.__self__.transport
+        fault = self.faults.pop(0)
+        transport = send.__self__.transport
         while (await receive()).get("more_body"):
             pass
         if fault == "hang":
@@ -59,7 +61,8 @@ class FlakyApp:
 
 @contextmanager
 def run_gateway(name, service, folder):
-    front, config = f"127.0.0.1:{free_port()}", folder / "gateway.conf"
+    front = f"127.0.0.1:{free_port()}"
+    config = folder / "gateway.conf"
     if name == "nginx":
         program = shutil.which("nginx") or pytest.skip("no nginx on this machine")
         config.write_text(NGINX_CONFIG.replace("FRONT", front).replace("SERVICE", service))
@@ -92,7 +95,8 @@ def test_a_call_outlasts_resets_cut_responses_and_timeouts(connect, url, app):
     client = connect(url, pause=lambda _: None)
     expected = client.score(CHATS)
     app.faults = ["reset", "close", "cut", "hang"]
-    assert (client.score(CHATS), app.faults) == (expected, [])
+    assert client.score(CHATS) == expected
+    assert app.faults == []
 
 
 def test_a_lasting_failure_is_reported_as_an_outage(url, app):

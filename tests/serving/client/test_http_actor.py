@@ -34,7 +34,8 @@ class Remote:
     """A service with a key that is on no Ray cluster."""
 
     def __init__(self, encoder):
-        self.scorer, self.port = FakeScorer(encoder), free_port()
+        self.scorer = FakeScorer(encoder)
+        self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
 
     @contextmanager
@@ -134,7 +135,8 @@ def test_a_slow_sample_does_not_hold_back_the_rest_of_a_stream(remote):
 
 def test_a_backlog_waits_in_the_actor_and_keeps_priorities_and_deadlines(remote):
     score = remote.scorer.score
-    held, released = [], []
+    held = []
+    released = []
 
     async def hold(samples, options):
         held.append(options.priority)

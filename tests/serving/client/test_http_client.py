@@ -79,7 +79,8 @@ def test_every_conversation_format_is_scored(connect, url, scorer):
 
 
 def test_an_items_error_keeps_its_position_and_index(connect, url):
-    score, bad = connect(url).score, [{"role": "", "content": "x"}]
+    score = connect(url).score
+    bad = [{"role": "", "content": "x"}]
     unserializable = [
         None,
         [{"role": "user", "content": "\ud800"}],
@@ -107,7 +108,9 @@ def test_a_malformed_call_is_rejected_before_it_is_sent(connect, unresponsive_ad
 
 
 def test_a_fully_or_partly_overloaded_call_is_retried_after_retry_after(connect, url, scorer):
-    score, busy, pauses = made_score(1.0), errors.Overloaded("full", retry_after_s=2.0), []
+    score = made_score(1.0)
+    busy = errors.Overloaded("full", retry_after_s=2.0)
+    pauses = []
     scorer.score = AsyncMock(side_effect=[busy, busy, [score, busy], [score, score]])
     assert connect(url, pause=pauses.append).score([CHAT, CHAT]) == [score, score]
     assert pauses == [2.0] * 3
@@ -125,7 +128,8 @@ def test_an_oversized_call_is_split_and_transformed_as_a_whole(connect, listen, 
 
 def test_the_default_transforms_of_a_service_compare_the_whole_call(connect, listen, http_app):
     client = connect(listen(http_app(max_items=2, transforms=(TransformConfig("centre"),))))
-    texts, pairs = ["a", "b", "c"], [("Hi", "a"), ("Hi", "b"), ("Hi", "c")]
+    texts = ["a", "b", "c"]
+    pairs = [("Hi", "a"), ("Hi", "b"), ("Hi", "c")]
     for scores in (client.score(texts, groups=[0, 0, 0]), client.score(pairs)):
         raw = np.array([score.reward for score in scores])
         assert [score.transformed_reward for score in scores] == pytest.approx(raw - raw.mean())
@@ -147,7 +151,8 @@ def test_a_service_is_put_to_sleep_and_woken(connect, scorer, http_app):
     with listening(http_app()) as (host, port):
         client = connect(f"{host}:{port}")
         client.sleep(2)
-        assert (scorer.sleep_level, client.is_sleeping()) == (2, True)
+        assert scorer.sleep_level == 2
+        assert client.is_sleeping() is True
         client.wake()
         assert not client.is_sleeping()
         scorer.fail = NotReady("its memory is in use")
@@ -181,7 +186,8 @@ def make_plan(judge_url="http://127.0.0.1:8001/v1", **judge):
 def test_the_reward_plan_equals_that_of_the_service(connect, url, scorer):
     scorer.reward_plan = AsyncMock(return_value=make_plan())
     plan = connect(url).reward_plan()
-    assert (plan, plan.id) == (make_plan(), make_plan().id)
+    assert plan == make_plan()
+    assert plan.id == make_plan().id
     assert list(plan.rewards) == list(make_plan().rewards)
 
 
@@ -190,7 +196,8 @@ def test_the_reward_plan_omits_the_credentials_in_a_judge_url(url, scorer):
     scorer.reward_plan = AsyncMock(return_value=served)
     assert "secret" not in httpx.get(f"{url}/v1/reward_plan").text
     plan = HttpClient(url).reward_plan()
-    assert (plan, plan.id) == (make_plan(), served.id)
+    assert plan == make_plan()
+    assert plan.id == served.id
 
 
 def test_the_reward_plan_redacts_the_credentials_in_a_judges_options(url, scorer):
@@ -232,7 +239,8 @@ def test_an_unreadable_reward_plan_is_an_error_and_never_none():
 
 def test_ready_and_model_report_an_available_or_unavailable_service(url, scorer):
     with HttpClient(url) as client:
-        assert (client.ready(), client.model()) == (True, INFO)
+        assert client.ready() is True
+        assert client.model() == INFO
         scorer.serving = False
         absent = {"503": client, "has no /v1/model: path '/rm/": HttpClient(f"{url}/rm")}
         for message, failing in (
@@ -309,7 +317,8 @@ def test_a_call_waits_for_the_route_of_its_application(connect, listen, table, c
 
 @pytest.mark.thorough
 def test_a_wrong_prefix_fails_after_a_minute(listen):
-    pauses, url = [], listen(make_starting_proxy(OTHER_ROUTES, 1000, RESULTS))
+    pauses = []
+    url = listen(make_starting_proxy(OTHER_ROUTES, 1000, RESULTS))
     with pytest.raises(NotReady, match=r"route_prefix, one of: /r$"):
         HttpClient(f"{url}/rm", pause=pauses.append).score([CHAT])
     assert sum(pauses[:-1]) < 60 <= sum(pauses)
@@ -324,7 +333,8 @@ def test_a_starting_service_is_not_taken_for_an_old_one(connect, listen, table, 
         with pytest.raises(NotReady, match="one of" if table == OTHER_ROUTES else "not started"):
             call()
     settings = service_watch.ServiceWatch(client, "rm", 60).settings
-    assert (settings.is_plan_known, settings.model.model) == (True, INFO.model)
+    assert settings.is_plan_known is True
+    assert settings.model.model == INFO.model
 
 
 def test_a_custom_httpx_client_keeps_its_timeouts():
@@ -442,7 +452,8 @@ def test_a_local_service_is_not_reached_through_a_proxy(connect, url, host, monk
     with serve_raw(b"HTTP/1.1 502 No\r\nContent-Length: 0\r\n\r\n") as (proxy, requests):
         monkeypatch.setenv("http_proxy", f"http://{proxy}")
         client = connect(url.replace("127.0.0.1", host), patience_s=0.0)
-        assert (summarize(client.score([CHAT])), requests) == ([Score], [])
+        assert summarize(client.score([CHAT])) == [Score]
+        assert requests == []
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
@@ -460,7 +471,8 @@ def test_the_key_is_not_leaked_to_a_proxy_nor_its_password_to_errors(connect, sc
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl")
 def test_https_requires_a_trusted_certificate(connect, http_app, tmp_path, monkeypatch):
-    public, private = str(tmp_path / "certificate.pem"), str(tmp_path / "key.pem")
+    public = str(tmp_path / "certificate.pem")
+    private = str(tmp_path / "key.pem")
     make = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=localhost"]
     make += ["-addext", "subjectAltName=DNS:localhost", "-out", public, "-keyout", private]
     subprocess.run(make, check=True)
@@ -493,7 +505,9 @@ async def test_a_second_event_loop_is_rejected_while_the_first_one_runs(url):
 def test_a_client_outlives_event_loops_and_is_collected_without_warnings(
     own_garbage, url, caplog, recwarn
 ):
-    client, other, stopped = AsyncHttpClient(url), AsyncHttpClient(url), asyncio.new_event_loop()
+    client = AsyncHttpClient(url)
+    other = AsyncHttpClient(url)
+    stopped = asyncio.new_event_loop()
     for run in (stopped.run_until_complete, asyncio.run, asyncio.run):
         assert summarize(run(client.score([CHAT]))) == [Score]
     stopped.run_until_complete(other.score([CHAT]))

@@ -76,15 +76,18 @@ class Caller:
 
     def __init__(self, name, url, monkeypatch):
         self.kind, over = name.split()
-        self._url, self._monkeypatch = url if over == "http" else None, monkeypatch
+        self._url = url if over == "http" else None
+        self._monkeypatch = monkeypatch
 
     def connect(self, patience_s=600):
         self._monkeypatch.setenv("REWARD_CLUSTER_PATIENCE_S", str(patience_s))
         return HookService(self._url, None if self._url else APP)
 
     def score(self, samples, patience_s=600):
-        chats, fields = [("Hi", text) for text, _ in samples], [row for _, row in samples]
-        hook, where = self.connect(patience_s), self._url or APP
+        chats = [("Hi", text) for text, _ in samples]
+        fields = [row for _, row in samples]
+        hook = self.connect(patience_s)
+        where = self._url or APP
         if self.kind == "hook":
             return hook.score(chats, fields=fields)
         if self.kind == "sync":
@@ -167,10 +170,12 @@ def test_a_stall_and_an_outage_fail_only_their_samples(caller, hold, encoder, st
     ]
     held, down, *others = caller.score(samples, patience_s=6)
     assert summarize(others) == [9, 10, 0, *expected(encoder, [("Hi", "fine chat")])]
-    assert (type(held), type(down)) == (DeadlineExceeded, NotReady)
+    assert type(held) is DeadlineExceeded
+    assert type(down) is NotReady
     assert "no progress for 6 s: samples are waiting for the reward 'lint'" in held.message
     assert down.message.startswith("reward 'tests': it raised ConnectionResetError")
-    assert (held.sample_fault, down.sample_fault) == (False, False)
+    assert held.sample_fault is False
+    assert down.sample_fault is False
 
 
 @both_transports
@@ -209,13 +214,15 @@ async def test_a_merged_call_returns_when_its_own_reward_is_ready(caller, hold, 
         until(lambda: "held up" not in str(asked) or not hold.exists())
         return said("Score: 7")
 
-    judge.replies, hook = [reply], caller.connect()
+    judge.replies = [reply]
+    hook = caller.connect()
     await score_one(hook, "connect", {"route": "rule"})
     held = asyncio.create_task(
         score_one(hook, f"held up {hold}", {"route": slow, "hold": str(hold)})
     )
     others = await asyncio.gather(*(score_one(hook, "a", {"route": route}) for route in ROUTES))
-    assert ({type(each) for each in others}, held.done()) == ({Score}, False)
+    assert {type(each) for each in others} == {Score}
+    assert held.done() is False
     hold.unlink()
     assert isinstance(await held, Score)
 
@@ -265,10 +272,8 @@ def other_jobs(url, hold):
 
 @merged
 async def test_a_cancelled_call_leaves_those_that_were_merged_with_it(caller, hold, tmp_path):
-    hook, row = (
-        caller.connect(),
-        {"route": "async", "hold": str(hold), "log": str(tmp_path / "log")},
-    )
+    hook = caller.connect()
+    row = {"route": "async", "hold": str(hold), "log": str(tmp_path / "log")}
     await score_one(hook, "connect", {"route": "rule"})
     first, second = (asyncio.create_task(score_one(hook, text, row)) for text in ("a", "bb"))
     await asyncio.to_thread(until, (tmp_path / "log").exists)
@@ -282,18 +287,21 @@ async def test_a_cancelled_call_leaves_those_that_were_merged_with_it(caller, ho
 def test_score_writes_the_rows_that_have_finished(url, tmp_path, hold, option):
     rows = [{"prompt": "Hi", "response": "1", "route": "rule", "hold": ""}] * 40
     rows[3] = rows[3] | {"route": "async", "hold": str(hold)}
-    source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
+    source = write_lines(tmp_path / "in.jsonl", rows)
+    out = tmp_path / "out.jsonl"
     where = [option, APP if option == "--app" else url, "--patience-s", "5"]
     words = ["score", source, "--out", out, *where, "--field", "route", "--field", "hold"]
     done = CliRunner().invoke(main, [*map(str, words)], catch_exceptions=False)
-    assert (done.exit_code, "40 rows (1 bad)" in done.stderr) == (1, True), done.stderr
+    assert done.exit_code == 1, done.stderr
+    assert "40 rows (1 bad)" in done.stderr, done.stderr
     assert "line 4: " in done.stderr
     assert [row.get("reward") for row in read_lines(out)] == [1] * 3 + [None] + [1] * 36
 
 
 def test_futures_and_streams_have_a_patience_too(url, hold):
     never = ray.remote(num_cpus=0)(asyncio.Event).remote()
-    chats, fields = [("Hi", "1"), never.wait.remote()], [{"route": "rule"}] * 2
+    chats = [("Hi", "1"), never.wait.remote()]
+    fields = [{"route": "rule"}] * 2
     future = cluster.connect(APP).score.remote(chats, fields=fields, caller={"patience_s": 5})
     fields = [{"route": "rule"}, {"route": "async", "hold": str(hold)}]
     stream = cluster.RewardService(APP, patience_s=5).stream([("Hi", "1")] * 2, fields=fields)

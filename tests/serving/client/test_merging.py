@@ -108,7 +108,8 @@ def service(encoder):
         await (scorer.faults.pop() if scorer.faults else app)(scope, *streams)
 
     with listening(proxy) as (host, port):
-        scorer.url, scorer.faults = f"{host}:{port}", []
+        scorer.url = f"{host}:{port}"
+        scorer.faults = []
         yield scorer
 
 
@@ -126,7 +127,8 @@ async def test_a_started_call_ignores_later_changes_of_its_input(
     service, encoder, sequence, mapping
 ):
     chat = sequence([mapping(role="user", content="Hi"), mapping(role="assistant", content="Yes")])
-    row, right = mapping(turn=1), expected(encoder, [chat])
+    row = mapping(turn=1)
+    right = expected(encoder, [chat])
     async with AsyncHttpClient(service.url) as client:
         call = asyncio.create_task(client.score([chat], fields=[row]))
         await asyncio.sleep(0)
@@ -143,7 +145,9 @@ async def test_urgent_and_control_calls_get_a_connection_behind_a_backlog(servic
 
     for module in (http_transport, request_slots):
         monkeypatch.setattr(module, "count_allowed_connections", lambda: 30)
-    score, service.score, released = service.score, hold, []
+    score = service.score
+    service.score = hold
+    released = []
     async with AsyncHttpClient(service.url) as client:
         backlog = asyncio.gather(*(client.score(["a"] * 20, n // 30) for n in range(60)))
         await asyncio.sleep(0)
@@ -161,7 +165,8 @@ async def test_queued_calls_do_not_each_wait_for_an_outage_anew(virtual_time, mo
             await asyncio.sleep(601)
 
     monkeypatch.setattr(request_slots, "count_allowed_connections", lambda: 30)
-    slots, started = request_slots.RequestSlots(), time.monotonic()
+    slots = request_slots.RequestSlots()
+    started = time.monotonic()
     errors = await asyncio.gather(*(call() for _ in range(500)), return_exceptions=True)
     assert sum("the call was not sent" in str(error) for error in errors) > 400
     assert time.monotonic() - started < 3 * 600

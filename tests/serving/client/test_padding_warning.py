@@ -41,9 +41,11 @@ def test_futures_warn_once_per_job_and_keep_their_types(where, caught):
     actor = cluster.connect(**where)
     for _ in range(2):
         scores = ray.get(actor.score.remote([ray.put(PADDED[0])], job="a"))
-        assert (type(scores), caught()) == (list, 1)
+        assert type(scores) is list
+        assert caught() == 1
     rewards, _ = ray.get(actor.rewards.remote(PADDED, job="b"))
-    assert (type(rewards), caught()) == (list, 2)
+    assert type(rewards) is list
+    assert caught() == 2
     stream = actor.score_stream.options(num_returns="streaming").remote(PADDED, job="c")
     assert [type(ray.get(each)) for each in stream] == [tuple, tuple]
     assert caught() == 3

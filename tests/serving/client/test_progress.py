@@ -29,16 +29,21 @@ from cluster.serving.http.polled_requests import ABANDONED_AFTER_S, PolledReques
 from cluster.serving.progress import Progress, watch_progress
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
-SCORE, BODY = made_score(1.0), {"conversations": [{"text": "Hi"}]}
+SCORE = made_score(1.0)
+BODY = {"conversations": [{"text": "Hi"}]}
 
 
 class Service:
     """Ingress replicas that take turns. A call takes `takes_s`; progress ends at `stalls_at`."""
 
-    plan_id, result, ignores = "", SCORE, ()
+    plan_id = ""
+    result = SCORE
+    ignores = ()
 
     def __init__(self, takes_s=1000, stalls_at=math.inf, n=2, polls=True, **settings):
-        self.takes_s, self.stalls_at, self.began = takes_s, stalls_at, time.monotonic()
+        self.takes_s = takes_s
+        self.stalls_at = stalls_at
+        self.began = time.monotonic()
         self.n_started = self.n_running = 0
         config = HttpConfig(**settings)
         self.replicas = [
@@ -64,7 +69,8 @@ class Service:
         return next(filter(None, responses), None)
 
     async def score(self, chats, options):
-        self.n_started, self.n_running = self.n_started + 1, self.n_running + 1
+        self.n_started = self.n_started + 1
+        self.n_running = self.n_running + 1
         stall = asyncio.get_running_loop().create_future()
         try:
             with watch_progress(options.patience.seconds, self.read_progress, stall.set_result):
@@ -109,7 +115,8 @@ class Service:
 @pytest.mark.parametrize("deadline_s", [None, 1100])
 async def test_a_request_outlasts_the_default_limits_and_is_scored_once(deadline_s):
     service = Service()
-    assert (await service.call(deadline_s=deadline_s), service.n_started) == (SCORE, 1)
+    assert await service.call(deadline_s=deadline_s) == SCORE
+    assert service.n_started == 1
 
 
 async def test_a_caller_that_is_rejected_waits_behind_the_others():
@@ -149,7 +156,8 @@ async def test_the_client_applies_its_patience_again_after_a_rollback():
     call = asyncio.create_task(service.call(60))
     await asyncio.sleep(15)
     earlier = Service(stalls_at=0, n=1)
-    service.apps, service.ignores = earlier.apps, ["X-Reward-Patience-S"]
+    service.apps = earlier.apps
+    service.ignores = ["X-Reward-Patience-S"]
     assert "no progress for 60 s: it is asleep" in (await call).message
 
 
@@ -238,8 +246,10 @@ async def test_a_deadline_is_absolute(stalls_at):
 @pytest.mark.parametrize(("ignores", "n_tries"), [((), 1), (["X-Reward-Patience-S"], 4)])
 async def test_failed_items_are_resent_only_to_a_service_that_has_not_retried(ignores, n_tries):
     service = Service(takes_s=15)
-    service.result, service.ignores = NotReady("the judge is down"), ignores
-    assert ((await service.call(60)).message, service.n_started) == ("the judge is down", n_tries)
+    service.result = NotReady("the judge is down")
+    service.ignores = ignores
+    assert (await service.call(60)).message == "the judge is down"
+    assert service.n_started == n_tries
 
 
 async def test_a_request_finishes_although_its_polls_reach_another_service():
@@ -264,7 +274,8 @@ async def test_a_request_that_nobody_polls_is_cancelled():
 
 @pytest.mark.parametrize("processes", [None, cycle("ab")])
 async def test_a_ray_call_outlasts_its_patience(processes):
-    actor, call = Service().make_actor(processes=processes), asyncio.sleep(5000, SCORE)
+    actor = Service().make_actor(processes=processes)
+    call = asyncio.sleep(5000, SCORE)
     assert await ResponseTimer(ActorProgress(600)).get_async(actor, call) == SCORE
 
 
@@ -278,7 +289,8 @@ async def test_a_ray_call_outlasts_its_patience(processes):
     ],
 )
 async def test_a_stalled_ray_call_fails_with_the_cause(actor, ends_at, cause):
-    service, timer = Service(stalls_at=1000), ResponseTimer(ActorProgress(600))
+    service = Service(stalls_at=1000)
+    timer = ResponseTimer(ActorProgress(600))
     with pytest.raises(NoResponse) as caught:
         await timer.get_async(service.make_actor(**actor), asyncio.sleep(5000))
     assert cause in caught.value.list_errors(1)[0].message
@@ -286,7 +298,8 @@ async def test_a_stalled_ray_call_fails_with_the_cause(actor, ends_at, cause):
 
 
 def test_progress_is_that_of_the_slowest_stage_with_work():
-    model, rules = {"model": (90, "queued")}, {"rule": (1, "running"), "unused": (math.inf, "")}
+    model = {"model": (90, "queued")}
+    rules = {"rule": (1, "running"), "unused": (math.inf, "")}
     assert Progress.of([model, rules], 100) == (10, "queued")
     assert Progress.of([model, {"model": (5, "")}, rules], 100) == (95, "queued")
     assert Progress.of([{"model": (90, "")}, rules], 100) == (99, "running")
@@ -338,17 +351,21 @@ async def test_only_the_wait_for_a_stalled_or_missing_stage_ends(waits):
         except DeadlineExceeded as error:
             return round(time.monotonic() - began - GRACE_S), error.message.split(": ")[1][:11]
 
-    model, rule, judge = ("app", MODEL), ("app", "rule"), ("app", "judge")
+    model = ("app", MODEL)
+    rule = ("app", "rule")
+    judge = ("app", "judge")
     found = await asyncio.gather(wait(model), wait(rule, judge), wait(judge), wait(("gone", MODEL)))
     assert found == ["done", "done", (60, "judging; ch"), (60, "the Batcher")]
 
 
 async def test_a_short_outage_does_not_limit_the_wait_that_follows():
     service = Service(takes_s=0, n=1, max_requests=1)
-    service.result, service.ignores = NotReady("the judge is down"), ["X-Reward-Patience-S"]
+    service.result = NotReady("the judge is down")
+    service.ignores = ["X-Reward-Patience-S"]
     first = asyncio.create_task(service.call(60))
     await asyncio.sleep(22)
-    service.result, service.takes_s = SCORE, 100
+    service.result = SCORE
+    service.takes_s = 100
     assert await service.call(60) == await first == SCORE
 
 

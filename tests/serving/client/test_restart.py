@@ -34,7 +34,8 @@ def restart(client):
 if __name__ == "__main__":
     ray.init("local", num_cpus=4, include_dashboard=False, object_store_memory=100 * 2**20)
     start()
-    client, calls = connect(), []
+    client = connect()
+    calls = []
     ray.get(client.ready.remote(300))
     restarting = ThreadPoolExecutor().submit(restart, client)
     while wait([restarting], 0.05).not_done:

@@ -81,10 +81,8 @@ def test_the_service_learns_of_a_member_that_the_client_rejects(connect, scorer,
     assert cause in results[1].message
     [(chats, *_)] = scorer.asked
     assert chats[1].sample_fault == results[1].sample_fault
-    assert ([isinstance(chat, InvalidInput) for chat in chats], scorer.groups) == (
-        [False, True, False],
-        [[1, 1, 1]],
-    )
+    assert [isinstance(chat, InvalidInput) for chat in chats] == [False, True, False]
+    assert scorer.groups == [[1, 1, 1]]
 
 
 def test_a_group_of_rejected_members_fails_only_itself(connect):

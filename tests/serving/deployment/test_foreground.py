@@ -33,7 +33,8 @@ from cluster.serving.status.status import snapshot
 
 # The only way to set the interval for one deployment in this version of Ray.
 pytestmark = pytest.mark.filterwarnings("ignore:The `metrics_interval_s` field:DeprecationWarning")
-APP, HOST = "from-file", "127.0.0.1"
+APP = "from-file"
+HOST = "127.0.0.1"
 
 
 @pytest.fixture
@@ -46,7 +47,8 @@ def run_serve(ray_cluster, http_port, tmp_path, monkeypatch):
         file = config_file(tmp_path, where | changes, **base)
         words = ["serve", str(file), f"--address={ray_cluster.address}", "--non-blocking", *flags]
         done = CliRunner().invoke(main, words)
-        assert (done.exit_code, "Traceback" in done.output) == (status, False), done.output
+        assert done.exit_code == status, done.output
+        assert "Traceback" not in done.output, done.output
         return done.output
 
     yield command
@@ -188,7 +190,8 @@ def test_shared_replicas_run_while_a_trainer_holds_the_whole_node(
 
     printed = run_serve({}, "--model=tiny", "--shared-gpus=63", base=SHIPPED, status=2)
     assert "cannot use replica.shared_gpus (63)" in printed
-    flags, url = ("--model=tiny", "--device=cpu"), f"http://{HOST}:{http_port}/{APP}"
+    flags = ("--model=tiny", "--device=cpu")
+    url = f"http://{HOST}:{http_port}/{APP}"
     assert "not used" in run_serve({}, *flags, "--shared-gpus=0,1", base=SHIPPED)
     start_trainer({"CPU": 1, "GPU": 1}, {"CPU": 1, "GPU": 1})
     with HttpClient(url) as client:

@@ -26,7 +26,9 @@ KILLED = "1 Workers (tasks / actors) killed due to memory pressure (OOM)"
 @pytest.fixture
 def emit(monkeypatch, tmp_path):
     """Returns what is printed for lines of Ray's processes, after the log's path."""
-    dispatcher, relay, printed = ray_logging.WorkerStandardStreamDispatcher(), Mock(), []
+    dispatcher = ray_logging.WorkerStandardStreamDispatcher()
+    relay = Mock()
+    printed = []
     dispatcher.add_handler("print", relay)
     monkeypatch.setattr(ray_logging, "global_worker_stdstream_dispatcher", dispatcher)
     log = tmp_path / "logs/serve.log"
@@ -61,5 +63,6 @@ def test_what_ray_reports_about_its_applications_is_printed(emit):
         (None, f"[{TIME} E 5 5] (raylet) node_manager.cc:3069: {KILLED}"),
     ]
     crash, traceback, *others = emit(lines)
-    assert (crash, "serve/controller_" in traceback) == (f"ERROR: {CRASH}", True)
+    assert crash == f"ERROR: {CRASH}"
+    assert "serve/controller_" in traceback
     assert others == [f"WARNING: {UNPLACED}", f"WARNING: {SICK}", f"ERROR: {KILLED}"]

@@ -198,7 +198,8 @@ def test_flags_override_the_args_of_the_only_application(load):
 def test_check_validates_the_flags_with_the_file_and_reports_the_keys(flags, keys, status, message):
     env = {"REWARD_CLUSTER_KEYS": keys, "RAY_ADDRESS": None}
     done = CliRunner().invoke(main, f"serve --local --check {flags}", env=env)
-    assert (done.exit_code, message in done.output) == (status, True), done.output
+    assert done.exit_code == status, done.output
+    assert message in done.output, done.output
 
 
 def test_the_local_service_has_the_same_args_for_every_model():
@@ -246,7 +247,8 @@ def test_a_deploy_includes_a_fingerprint_of_local_folders(load, tmp_path):
 
     named = {"Replica.user_config.adapters.kind": str(tmp_path)}
     (tmp_path / "adapter_config.json").write_text("{}")
-    first, same = content(named), content(named)
+    first = content(named)
+    same = content(named)
     (tmp_path / "adapter_config.json").write_text("{ }")
     assert first == same != content(named)
     assert content(named | {"Replica.user_config.content": "mine"}) == "mine"

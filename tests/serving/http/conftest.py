@@ -35,7 +35,8 @@ def console_url(listen, http_app):
 def page(browser, console_url):
     """The console with its key entered. Fails on a script error, alert or request to another
     host."""
-    problems, requested = [], []
+    problems = []
+    requested = []
     with browser.new_context(has_touch=True) as context:
         context.set_default_timeout(1000 * TEST_TIMEOUT_S)
         context.on("request", lambda request: requested.append(request.url))

@@ -20,7 +20,8 @@ def test_only_the_configured_keys_are_accepted(connect, metrics, monkeypatch, fi
     wrong += [b"Bearer", b"Basic first", b"first", b""]
     for header in wrong:
         response = client.post("/v1/score", content=b"{", headers={b"Authorization": header})
-        assert (response.status_code, response.headers["www-authenticate"]) == (401, "Bearer")
+        assert response.status_code == 401
+        assert response.headers["www-authenticate"] == "Bearer"
     assert metrics.totals.errors == {"unauthorized": len(wrong)}
 
 

@@ -46,12 +46,14 @@ def test_each_request_is_logged_without_its_payload_and_not_to_the_console(clien
     assert "zebra" not in str([vars(record) for record in ours])
     lines = [record for record in ours if vars(record).get("event") == "http_request"]
     assert [line.status for line in lines] == [200, 400, 400, 400, 404]
-    assert (lines[3].route, lines[3].request_id) == ("/v1/score", response.json()["request_id"])
+    assert lines[3].route == "/v1/score"
+    assert lines[3].request_id == response.json()["request_id"]
     assert all(line.seconds > 0 and not log_to_stderr_filter(line) for line in lines)
 
 
 async def test_a_body_that_an_older_proxy_put_into_the_scope_is_read_once():
-    app, scope = AsyncMock(), {"type": "http", "reward_cluster.body": b"{}"}
+    app = AsyncMock()
+    scope = {"type": "http", "reward_cluster.body": b"{}"}
     await BodyInScope(app)(scope, AsyncMock(return_value={"type": "http.disconnect"}), None)
     _, receive, _ = app.call_args.args
     assert await receive() == {"type": "http.request", "body": b"{}", "more_body": False}

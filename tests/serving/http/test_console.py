@@ -276,7 +276,8 @@ class TestTheLivePage:
         items = [{"prompt": "p", "responses": ["a", "b"]}, {"messages": []}]
         body = {"conversations": items, "step": 4, "job": "watched"}
         httpx.post(f"{console_url}/v1/score", json=body, timeout=TEST_TIMEOUT_S)
-        n_chats, n_invalid = before["items"] + 2, before["errors"].get("invalid_input", 0) + 1
+        n_chats = before["items"] + 2
+        n_invalid = before["errors"].get("invalid_input", 0) + 1
         page.locator(".tile", has_text="Chats per").get_by_text(f"{n_chats:,} since").wait_for()
         page.get_by_role("row", name=f"invalid_input {n_invalid:,}").wait_for()
         page.get_by_role("heading", name="watched").wait_for()

@@ -66,7 +66,9 @@ class Service:
     """Answers the page's requests for the status and for samples."""
 
     def __init__(self, page):
-        self.page, self.queries, self.rows = page, [], [row(step) for step in range(1, 10)]
+        self.page = page
+        self.queries = []
+        self.rows = [row(step) for step in range(1, 10)]
         self.status = {
             "status": "RUNNING",
             "at": 0.0,
@@ -276,7 +278,8 @@ def test_the_agreement_is_that_of_the_rescore_command(explore, tmp_path):
     pair = {"chosen": words[0], "rejected": words[1:], "rejected_reward": [0, 2]}
     rows.append({"prompt": "Q0", "chosen_reward": 1, **pair})
     write_rows(source := tmp_path / "scored.jsonl", rows)
-    config, out = EngineConfig(model="tiny", device="cpu"), tmp_path / "second.jsonl"
+    config = EngineConfig(model="tiny", device="cpu")
+    out = tmp_path / "second.jsonl"
     [printed] = rescore_file(str(source), out, config).table.by_step().values()
     assert printed.n_pairs == 12
     assert f"{printed.share:.1%} of the pairs alike (12 pairs" in explore(read_log(out))

@@ -19,11 +19,13 @@ from cluster.serving.http.dialects.table import map_endpoints
 ENDPOINTS = map_endpoints(HttpConfig().dialects)
 IMAGE = {"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "image_url"}]}
 PAIR = {"text_1": "a", "text_2": "b"}
-MODEL, HEADER_LENGTH = "/v2/models/reward_model", "Inference-Header-Content-Length"
+MODEL = "/v2/models/reward_model"
+HEADER_LENGTH = "Inference-Header-Content-Length"
 
 
 def test_every_path_requires_the_key_and_an_enabled_dialect(connect):
-    locked, native = connect(keys="key"), connect(dialects=())
+    locked = connect(keys="key")
+    native = connect(dialects=())
     for path in ENDPOINTS:
         assert locked.post(path, json={}).status_code == 401
         opened = locked.post(path, json={}, headers={"Authorization": "Bearer key"})
@@ -32,7 +34,8 @@ def test_every_path_requires_the_key_and_an_enabled_dialect(connect):
 
 
 def test_probes_need_no_key_and_readiness_probes_need_a_replica(connect, scorer):
-    client, alive = connect(keys="key"), ["/v2", "/v2/health/live", MODEL, f"{MODEL}/config"]
+    client = connect(keys="key")
+    alive = ["/v2", "/v2/health/live", MODEL, f"{MODEL}/config"]
     ready = ["/health_generate", "/v2/health/ready", f"{MODEL}/versions/1/ready"]
     assert {client.head(path).status_code for path in ("/health", *alive, *ready)} == {200}
     scorer.serving = False
@@ -90,7 +93,8 @@ BAD_ITEMS = [
 @pytest.mark.parametrize(("path", "key", "item"), BAD_ITEMS)
 def test_parsing_stops_at_the_item_limit(connect, path, key, item):
     """An 8 MB body can hold four million invalid items, and creating an error for each is slow."""
-    client, init = connect(max_items=3), RewardError.__init__
+    client = connect(max_items=3)
+    init = RewardError.__init__
     with patch.object(RewardError, "__init__", autospec=True, side_effect=init) as errors:
         assert "more than 3" in client.post(path, json=PAIR | {key: [item] * 1000}).text
     assert errors.call_count == 4 + 1, "four item errors and one for the request"

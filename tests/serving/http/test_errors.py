@@ -50,7 +50,8 @@ def assert_error(response, error, dialect, form):
         "tei": {"error": ANY, "error_type": TEI_ERROR_TYPES.get(status, "Backend")},
         "triton": {"error": str(response.json().get("error"))},
     }
-    assert (response.status_code, response.json()) == (status, forms[form])
+    assert response.status_code == status
+    assert response.json() == forms[form]
     assert ("Retry-After" in response.headers) == (error.http_status in (429, 503))
     assert (response.headers.get("Connection") == "close") == (error.http_status in (408, 413))
 
@@ -70,8 +71,10 @@ class TestAnErrorUsesTheFormatOfTheRequestsDialect:
         scorer.fail = RuntimeError("a secret")
         response = client.post(path, json=body, headers={"X-Request-Id": "find-me"})
         assert_error(response, errors.RewardError, dialect, form)
-        assert ("find-me" in response.text, "secret" in response.text) == (True, False)
-        assert ("find-me" in caplog.text, "secret" in caplog.text) == (True, True)
+        assert "find-me" in response.text
+        assert "secret" not in response.text
+        assert "find-me" in caplog.text
+        assert "secret" in caplog.text
 
 
 @pytest.mark.thorough
@@ -109,7 +112,8 @@ MODEL_INFO_ROUTES = [
 
 @pytest.mark.parametrize(("dialect", "path", "form"), MODEL_INFO_ROUTES)
 def test_model_information_routes_need_the_key_and_a_replica(connect, scorer, dialect, path, form):
-    client, key = connect(keys="key", dialects=[dialect]), {"Authorization": "Bearer key"}
+    client = connect(keys="key", dialects=[dialect])
+    key = {"Authorization": "Bearer key"}
     assert_error(client.get(path), errors.Unauthorized, dialect, form)
     assert client.get(path, headers=key).status_code == 200
     scorer.serving = False

@@ -34,7 +34,8 @@ EXCHANGES = [
 @pytest.mark.parametrize(("dialects", "exchange"), EXCHANGES)
 def test_a_request_gets_the_recorded_response(connect, scorer, dialects, exchange):
     scorer.instead = [make_result(each) for each in exchange.get("rewards", ())]
-    scorer.serving, scorer.adapters = exchange.get("serving", True), exchange.get("adapters", [])
+    scorer.serving = exchange.get("serving", True)
+    scorer.adapters = exchange.get("adapters", [])
     response = connect(dialects=dialects, **exchange.get("config", {})).request(
         exchange.get("method", "POST"),
         exchange["path"],

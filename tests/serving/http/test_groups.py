@@ -35,7 +35,8 @@ def test_items_of_every_format_are_grouped_by_their_ids(connect, scorer):
 @pytest.mark.parametrize("name", ["centre", "normalise", "leave_one_out"])
 def test_a_request_that_would_get_only_zeros_is_rejected_before_scoring(connect, scorer, name):
     response = post(connect(), [{"ids": [7]}, {"ids": [8]}], transforms=["clip", {"name": name}])
-    assert (response.status_code, scorer.asked) == (400, [])
+    assert response.status_code == 400
+    assert scorer.asked == []
     response = post(connect(), TEXTS, transforms=[name])  # Only scoring shows if text is readable.
     assert response.status_code == 400
     assert "a `group` in each item" in response.json()["error"]["message"]
@@ -59,7 +60,8 @@ def test_group_rewards_get_the_ids_and_the_malformed_members(connect, scorer):
     results = post(connect(), items).json()["results"]
     assert ["error" in one for one in results] == [False, True, False, True, True, False]
     [[first, second, *others]] = scorer.groups
-    assert (first, others) == (second, [None, "x", "x"])
+    assert first == second
+    assert others == [None, "x", "x"]
     assert first not in others
 
 

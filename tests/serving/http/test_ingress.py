@@ -117,7 +117,8 @@ def test_a_polled_request_waits_in_a_full_queue_and_any_replica_can_collect_it(c
 
 def test_hooks_on_ray_give_up_on_a_stalled_service_and_name_the_cause(client, gate, monkeypatch):
     monkeypatch.setenv("REWARD_CLUSTER_PATIENCE_S", "1")
-    hook, chats = HookService(app="plain"), [("Are you stalled?", "Yes.")]
+    hook = HookService(app="plain")
+    chats = [("Are you stalled?", "Yes.")]
     message = "no progress for 1 s: samples are waiting for the model of application 'plain'"
     with gate.shut(), send_raw_post(client, [[201] * 30]):
         until(lambda: message in hook.score(chats)[0].message)
@@ -134,13 +135,15 @@ def test_a_request_is_logged_with_its_id_and_without_its_content(client, plain_l
     def log(files):
         return "".join(file.read_text() for file in plain_logs.glob(files))
 
-    body, headers = {"conversations": [{"text": "zebra"}]}, {"X-Request-Id": "find-me"}
+    body = {"conversations": [{"text": "zebra"}]}
+    headers = {"X-Request-Id": "find-me"}
     response = client.post("/v1/score?zebra", json=body, headers=headers)
     assert response.headers.get_list("x-request-id") == ["find-me"]
     line = re.compile(r'^(?=.*"request_id": "find-me").*"event": "http_request".*\n', re.M)
     until(lambda: line.search(log("*Ingress*.log")))
     [record] = map(json.loads, line.findall(log("*Ingress*.log")))
-    assert (record["route"], record["status"]) == ("/v1/score", 200)
+    assert record["route"] == "/v1/score"
+    assert record["status"] == 200
     assert "zebra" not in log("*.log")
 
 
@@ -156,7 +159,9 @@ def test_a_disconnected_client_leaves_nothing_in_the_queue(client, gate):
 def test_a_retry_after_a_disconnect_causes_no_second_forward_pass(client, gate, pool, finished):
     """The retry gets the cached score, or joins the forward pass in flight."""
     until(lambda: state().queue.running_tokens == 0)
-    ids, before, held = [[9, 8, 7, int(finished)]], state().totals.items, gate.n_held
+    ids = [[9, 8, 7, int(finished)]]
+    before = state().totals.items
+    held = gate.n_held
     with gate.shut():
         with send_raw_post(client, ids):
             until(lambda: gate.n_held == held + 1)
@@ -167,7 +172,8 @@ def test_a_retry_after_a_disconnect_causes_no_second_forward_pass(client, gate, 
         again = pool.submit(post, client, ids)
         until(lambda: again.done() or count_in_flight() == 1)
     assert again.result().status_code == 200
-    assert (gate.n_held, state().totals.items) == (held + 1, before + 1)
+    assert gate.n_held == held + 1
+    assert state().totals.items == before + 1
 
 
 def test_single_sample_requests_share_the_computation_of_their_prompt(client, gate, pool, encoder):
@@ -246,7 +252,8 @@ def test_status_reports_the_model_replicas_and_throughput(client):
     before = state()
     assert post(client, sequences(50, np.random.default_rng(259))).status_code == 200
     after = state()
-    assert (after.status, snapshot("nowhere").status) == ("RUNNING", "NOT_DEPLOYED")
+    assert after.status == "RUNNING"
+    assert snapshot("nowhere").status == "NOT_DEPLOYED"
     assert {each.name: each.replicas for each in after.deployments}["Replica"] == {"RUNNING": 2}
     assert [model.revision for model in after.models] == ["r1", "r1"]
     done = throughput(before, after)
@@ -255,7 +262,8 @@ def test_status_reports_the_model_replicas_and_throughput(client):
 
 
 def test_a_killed_ingress_returns_503_and_http_client_retries(client, gate, pool):
-    rng, chats = np.random.default_rng(2), [(f"question {i}", "answer") for i in range(4)]
+    rng = np.random.default_rng(2)
+    chats = [(f"question {i}", "answer") for i in range(4)]
     with gate.shut():
         posts = [pool.submit(post, client, sequences(8, rng)) for _ in range(16)]
         retried = pool.submit(HttpClient(str(client.base_url)).score, chats)

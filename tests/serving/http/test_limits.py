@@ -106,7 +106,8 @@ def test_admission_limits_requests_and_tokens_and_stops_while_draining(connect):
 
 @pytest.mark.parametrize("settings", [{"max_tokens_per_request": 10}, {"max_requests": 3}], ids=str)
 async def test_requests_are_admitted_in_turn(virtual_time, settings):
-    limit, n_small = RequestLimit(HttpConfig(**settings)), 0
+    limit = RequestLimit(HttpConfig(**settings))
+    n_small = 0
 
     async def send(n_tokens, request_id):
         while True:
@@ -148,13 +149,15 @@ async def test_requests_that_are_not_retried_do_not_block_the_service(virtual_ti
 
 @pytest.mark.parametrize(("allowed", "status"), [(6, 200), (5, 413)])
 def test_the_token_limit_also_applies_to_tokenize(client, scorer, allowed, status):
-    scorer.max_shown_tokens, body = allowed, {"conversations": [{"ids": [1, 2]}] * 3}
+    scorer.max_shown_tokens = allowed
+    body = {"conversations": [{"ids": [1, 2]}] * 3}
     assert client.post("/v1/tokenize", json=body).status_code == status
 
 
 @pytest.mark.slow
 def test_the_memory_of_any_request_is_bounded():
-    program, mib = [sys.executable, "-m", "support.memory"], 2**20
+    program = [sys.executable, "-m", "support.memory"]
+    mib = 2**20
     lines = subprocess.check_output(program, cwd=Path(__file__).parents[2], text=True).splitlines()
     records = [json.loads(line) for line in lines if line.startswith("{")]
     measured = {each["kind"]: each for each in records}

@@ -33,7 +33,8 @@ ITEMS = [
 
 
 def get_error_message(response, status=400, code="invalid_input"):
-    assert (response.status_code, response.json()["error"]["code"]) == (status, code)
+    assert response.status_code == status
+    assert response.json()["error"]["code"] == code
     return response.json()["error"]["message"]
 
 
@@ -45,7 +46,9 @@ def test_an_invalid_item_gets_its_reason_and_does_not_affect_the_others(client, 
     assert first["reward"] == last["reward"]
     for index, (result, (_, message)) in enumerate(zip(failed, ITEMS, strict=True), 1):
         error = result["error"]
-        assert (error["code"], error["item"], result["item"]) == ("invalid_input", index, index)
+        assert error["code"] == "invalid_input"
+        assert error["item"] == index
+        assert result["item"] == index
         assert message in error["message"]
     assert metrics.totals.errors["invalid_input"] >= 12, (
         "the scorer counts the items that it rejects"
@@ -91,7 +94,8 @@ def test_an_invalid_field_fails_the_request_with_its_reason(connect, fault, mess
     )
 
 
-TEXT, IDS = b'{"conversations": [{"text": "hi"}]}', b'{"conversations": [{"ids": [%b]}]}'
+TEXT = b'{"conversations": [{"text": "hi"}]}'
+IDS = b'{"conversations": [{"ids": [%b]}]}'
 BODIES = {
     "is not JSON": [b"", TEXT[:-1], TEXT + b", {}", b"\xef\xbb\xbf" + TEXT, IDS % (b"1" * 5000)],
     "is not UTF-8": [TEXT.decode().encode("utf-16"), TEXT.replace(b"hi", b"\xed\xa0\x80")],
@@ -168,7 +172,8 @@ def test_a_huge_per_turn_expansion_is_rejected_before_anything_is_encoded(client
     turns = [{"role": role, "content": "Hi"} for role in ("user", "assistant") * 500]
     item = {"prompt": turns[:-1], "responses": ["Yes"] * 20}
     response = client.post("/v1/score", json={"conversations": [item], "per_turn": True})
-    assert (response.status_code, scorer.asked) == (413, [])
+    assert response.status_code == 413
+    assert scorer.asked == []
     assert "per_turn expands the request" in response.json()["error"]["message"]
 
 

@@ -85,7 +85,8 @@ def test_the_command_keeps_its_process_variables_and_signals(first):
 
 @pytest.mark.core
 def test_only_the_user_or_the_key_opens_the_port(first, second, env):
-    url, key = first.getenv("REWARD_CLUSTER_URL"), first.getenv("REWARD_API_KEY")
+    url = first.getenv("REWARD_CLUSTER_URL")
+    key = first.getenv("REWARD_API_KEY")
 
     def post(**headers):
         return httpx.post(

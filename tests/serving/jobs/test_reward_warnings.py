@@ -41,7 +41,8 @@ def call(folder, *words):
 def test_a_job_that_scores_nothing_is_told_and_keeps_its_status(tmp_path):
     (tmp_path / "rewards.yaml").write_text("rewards: {x: {rule: {regex: {pattern: x}}}}")
     done = call(tmp_path, "run", "rewards.yaml", "--", "sh", "-c", "echo trained; exit 3")
-    assert (done.returncode, done.stdout) == (3, "trained\n")
+    assert done.returncode == 3
+    assert done.stdout == "trained\n"
     assert done.stderr.count("scored nothing") == 1
 
 

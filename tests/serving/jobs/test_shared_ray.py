@@ -58,7 +58,8 @@ while found := ray.util.list_named_actors(True) + _internal_kv_list("", namespac
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     home = tmp_path_factory.mktemp("home")
-    port, dashboard = free_port(), free_port()
+    port = free_port()
+    dashboard = free_port()
     with ExitStack() as stack:
         scratch = stack.enter_context(TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True))
         env = install(home) | {"RAY_TMPDIR": scratch, "RAY_AUTH_MODE": "disabled"}
@@ -83,7 +84,8 @@ def cluster(tmp_path_factory):
 
 
 def test_two_jobs_never_meet_and_leave_nothing(cluster, tmp_path):
-    submitted, direct = Job(tmp_path / "a", FUNCTION, 1), Job(tmp_path / "b", FUNCTION, 2)
+    submitted = Job(tmp_path / "a", FUNCTION, 1)
+    direct = Job(tmp_path / "b", FUNCTION, 2)
     flags = """--submission-id a --runtime-env-json '{"env_vars": {"BONUS": "10"}}'"""
     with submitted.launched(f"ray job submit --working-dir . {flags} -- {TRAIN}", cluster.env):
         assert submitted.ask("on_each_node(hook)") == [11, 11]

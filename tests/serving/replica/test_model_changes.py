@@ -33,7 +33,8 @@ class Hub:
         self.folder = folder
         for name in ("download", "load"):
             (folder / name).mkdir()
-        self.download, self.load = Gate(folder / "download"), Gate(folder / "load")
+        self.download = Gate(folder / "download")
+        self.load = Gate(folder / "load")
 
     def fetch(self, config):
         logging.getLogger("cluster.engine.progress").info("Fetching %s", config.revision)
@@ -99,7 +100,8 @@ def test_a_later_replica_loads_the_same_commit_after_the_branch_has_moved(client
 
 
 def test_replicas_score_while_downloading_and_load_one_at_a_time(client, hub):
-    ledger, before = Ledger(client), revisions()
+    ledger = Ledger(client)
+    before = revisions()
     with hub.load.shut():
         with hub.download.shut():
             call_replicas("reconfigure", {"revision": "next"})

@@ -25,8 +25,10 @@ from cluster.serving.replica.lock import HOLD_TIMEOUT_S
 from cluster.serving.telemetry import ray_metrics
 from cluster.types import EncodedBatch, PromptCacheStats
 
-CONFIG, FAST = EngineConfig(model="m", revision="r1"), FakeGpuConfig(flops_per_token=0.0)
-OLD, NEW = [fake_reward([1], "r1")], [fake_reward([1], "r2")]
+CONFIG = EngineConfig(model="m", revision="r1")
+FAST = FakeGpuConfig(flops_per_token=0.0)
+OLD = [fake_reward([1], "r1")]
+NEW = [fake_reward([1], "r2")]
 
 
 class Backend(SleepBackend):
@@ -38,8 +40,10 @@ class Backend(SleepBackend):
         super().__init__(config, FAST)
         limits = {"encoder": "mine", "vocab_size": 100, "max_tokens": 10}
         self.info = replace(self.info, device=device.kind, **limits)
-        self.device, self.changed = device, device.changed
-        self.sleep, self.wake = device.sleep, device.wake
+        self.device = device
+        self.changed = device.changed
+        self.sleep = device.sleep
+        self.wake = device.wake
         device.load(loads, beside=len(device.backends))
         device.backends.add(self)
 
@@ -134,7 +138,8 @@ async def test_a_forward_that_is_stuck_fails_the_health_check(replica, device):
     [(RuntimeError("CUDA error: x"), [1]), (DeviceLost("x"), [1]), (RuntimeError("shape"), [])],
 )
 async def test_only_a_lost_device_ends_the_process(replica, device, error, exits, monkeypatch):
-    device.forward.side_effect, statuses = error, []
+    device.forward.side_effect = error
+    statuses = []
     monkeypatch.setattr(os, "_exit", statuses.append)
     with pytest.raises(type(error), match=str(error)):
         await get_rewards(replica)
@@ -190,7 +195,8 @@ class SlowHub:
     """A backend factory whose branch `slow-X` resolves to commit X once `finish` is set."""
 
     def __init__(self, device):
-        self.device, self.finish = device, threading.Event()
+        self.device = device
+        self.finish = threading.Event()
 
     def __call__(self, config):
         return Backend(config, self.device)
@@ -237,14 +243,16 @@ async def test_the_old_model_serves_during_a_download(downloading, branch, commi
     async with downloading(revision=branch) as replica:
         assert await get_rewards(replica) == OLD
     served = await replica.served()
-    assert (served.engine.revision, served.info.load_error) == (commit, error)
+    assert served.engine.revision == commit
+    assert served.info.load_error == error
     assert await get_rewards(replica) == [fake_reward([1], commit)]
 
 
 async def test_a_rollback_supersedes_a_download(downloading, device):
     async with downloading(revision="slow-r2") as replica:
         await replica.reconfigure({})
-    assert (await get_rewards(replica), device.load.call_count) == (OLD, 1)
+    assert await get_rewards(replica) == OLD
+    assert device.load.call_count == 1
 
 
 async def test_a_download_that_ends_during_sleep_loads_at_wake_up(downloading, device, set_sleep):
@@ -278,7 +286,8 @@ async def test_waking_from_host_memory_ignores_files_that_were_not_deployed(
     await set_sleep(replica, 1)
     device.changed.return_value = {""}
     await set_sleep(replica, 0)
-    assert (await get_rewards(replica), device.load.call_count) == (OLD, 1)
+    assert await get_rewards(replica) == OLD
+    assert device.load.call_count == 1
 
 
 async def test_the_first_batch_uses_weights_published_during_startup(device, monkeypatch):
@@ -326,7 +335,8 @@ async def test_a_failed_load_keeps_the_old_weights_and_is_reported(
     assert why in (await replica.info()).load_error
     await replica.check_health()  # sets the gauge again, which Ray would forget
     await replica.reconfigure({"revision": "r2"})
-    assert (await get_rewards(replica), (await replica.info()).load_error) == (NEW, None)
+    assert await get_rewards(replica) == NEW
+    assert (await replica.info()).load_error is None
     assert [call.args[0] for call in gauges.reward_weights_refused.mock_calls] == [0, 1, 1, 0]
 
 
@@ -378,7 +388,8 @@ async def test_a_sleeping_replica_frees_its_device_and_rejects_batches(replica, 
     with pytest.raises(Asleep):
         await get_rewards(replica)
     await set_sleep(replica, 0)
-    assert (await get_rewards(replica), device.load.call_count) == (OLD, 1)
+    assert await get_rewards(replica) == OLD
+    assert device.load.call_count == 1
 
 
 @pytest.mark.parametrize("level", [1, 2])
@@ -409,7 +420,8 @@ async def test_a_cancelled_hold_does_not_block_other_batches(replica, device):
 
 
 async def test_an_unused_hold_expires(replica, virtual_time):
-    token, waiting = await replica.hold(), create_task(get_rewards(replica))
+    token = await replica.hold()
+    waiting = create_task(get_rewards(replica))
     await sleep(HOLD_TIMEOUT_S / 2)
     assert not waiting.done()
     assert await asyncio.wait_for(waiting, HOLD_TIMEOUT_S) == OLD
@@ -430,7 +442,9 @@ async def test_a_replica_reports_computed_tokens_and_cache_statistics(smallest_c
     results = [await score(replica, item(*range(50), i, prompt_len=50)) for i in range(3)]
     assert [result.computed_tokens for result in results] == [51, 1, 1]
     kept = await replica.prompt_cache()
-    assert (kept.hits, kept.misses, kept.hit_tokens) == (2, 1, 100)
+    assert kept.hits == 2
+    assert kept.misses == 1
+    assert kept.hit_tokens == 100
 
 
 async def test_a_batch_reports_its_arithmetic_and_total_forward_time(smallest_checkpoint):

@@ -16,7 +16,8 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from cluster.serving.deployment.local_cluster import free_port
 
-COMMIT, WEIGHTS = "a" * 40, "model.safetensors"
+COMMIT = "a" * 40
+WEIGHTS = "model.safetensors"
 CHAT = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Hi, how are you?"}]
 REPLICA = f"""
 import asyncio, sys
@@ -41,7 +42,9 @@ class StallingHub:
     """A Hub whose first download of the weights lasts until its client is gone."""
 
     def __init__(self, checkpoint):
-        self.downloads, self.failing, self.has_stalled = [], [], False
+        self.downloads = []
+        self.failing = []
+        self.has_stalled = False
         self._app = hub_app({COMMIT: checkpoint}, self.downloads, self.failing)
 
     async def __call__(self, scope, receive, send):
@@ -88,7 +91,8 @@ def test_the_model_is_downloaded_once_and_replicas_start_while_the_hub_is_down(
 
         def start(name, hub_port):
             variables = env | {"HF_ENDPOINT": f"http://{host}:{hub_port}"}
-            log, python = tmp_path / f"{name}.log", [sys.executable]
+            log = tmp_path / f"{name}.log"
+            python = [sys.executable]
             return stack.enter_context(
                 started(["-c", REPLICA], variables, log, says="", program=python)
             )

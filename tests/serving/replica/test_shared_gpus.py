@@ -118,7 +118,8 @@ def test_killed_replicas_lose_no_reward_and_return_to_their_gpus(share, gates):
     with client_of(APP) as client:
         ledger = Ledger(client)
         for victims in (["2"], ["0", "1", "3"]):
-            before, n_held = list_holders(), scoring.n_held
+            before = list_holders()
+            n_held = scoring.n_held
             with scoring.shut():
                 ledger.submit(24)
                 until(lambda n=n_held: scoring.n_held >= n + 4)  # Every replica has a batch.
@@ -191,7 +192,8 @@ def test_a_config_file_changes_the_model_on_all_gpus(trainer, http_port, byte_to
         return schema
 
     try:
-        schema, before = submit("r1"), list_holders()
+        schema = submit("r1")
+        before = list_holders()
         assert [line[:22] for line in list_footprints(schema)] == ["GPUs 0, 1 are not used"]
         submit("r2")
         assert [model.revision for model in snapshot(APP).models] == ["r2", "r2"]

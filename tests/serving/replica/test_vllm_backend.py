@@ -225,7 +225,8 @@ def workers(monkeypatch):
 
     class Worker:
         def __init__(self):
-            self.is_running, self.calls = True, []
+            self.is_running = True
+            self.calls = []
             started.append(self)
 
         def stop(self):

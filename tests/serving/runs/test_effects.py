@@ -58,7 +58,8 @@ async def test_a_gate_has_the_rest_and_a_weight_of_0_still_has_an_agreement(monk
     await send(job, plan, 0, [[1, 0]], quality=[[5, 5]], form=[[1, 0]])
     effects = await get_effects(job)
     assert effects["@rest"]["influence"] == pytest.approx(0.1 / 1.1)
-    assert (effects["form"]["influence"], effects["form"]["agreement"]) == (0, 1)
+    assert effects["form"]["influence"] == 0
+    assert effects["form"]["agreement"] == 1
     assert effects["quality"]["agreement"] == 0.5
 
 
@@ -66,7 +67,9 @@ async def test_a_substitute_counts_as_trained_on_but_not_as_clipped(monkeypatch)
     job = Watched(monkeypatch)
     await send(job, make_plan(quality=QUALITY), 0, [[1, 0, 0]], quality=[[None, 11, 10]])
     figures = (await get_effects(job))["quality"]
-    assert (figures["n_substituted"], figures["clipped"], figures["n_pairs"]) == (1, 0.5, 0)
+    assert figures["n_substituted"] == 1
+    assert figures["clipped"] == 0.5
+    assert figures["n_pairs"] == 0
     assert figures["influence"] < 0
     assert (await get_effects(job))["reward"]["agreement"] == 0
 
@@ -128,7 +131,8 @@ async def test_the_trainers_reward_is_recorded_apart_from_the_fields(monkeypatch
     fields = add_trainer_rewards([{"answer": 1}] * 3, np.array([0, np.nan, np.inf]), 3)
     await job.call([("Q", text) for text in "ABC"], [score(1.0)] * 3, step=0, fields=fields)
     [row] = await job.rows()
-    assert (row["trainer_rewards"], row["fields"]) == ([0, None, None], [{"answer": 1}] * 3)
+    assert row["trainer_rewards"] == [0, None, None]
+    assert row["fields"] == [{"answer": 1}] * 3
     assert "trainer_values" not in row
 
 

@@ -22,7 +22,8 @@ def job(monkeypatch):
 
 async def test_a_step_has_the_statistics_of_all_its_calls(job):
     rng = np.random.default_rng(0)
-    rewards, lengths = rng.normal(size=(10, 4)), rng.integers(1, 50, (10, 4))
+    rewards = rng.normal(size=(10, 4))
+    lengths = rng.integers(1, 50, (10, 4))
     rewards[:3] = 1.5
     for i in rng.permutation(40):
         g, k = divmod(i, 4)
@@ -35,11 +36,14 @@ async def test_a_step_has_the_statistics_of_all_its_calls(job):
     assert total.by_length == pytest.approx(np.corrcoef(rewards.ravel(), lengths.ravel())[0, 1])
     assert (step.length, step.waited_s) == pytest.approx(((lengths.sum() + 1) / 41, 20.5))
     assert step.flat_groups == {"reward": 0.3, "brief": 1.0}
-    assert (step.first, step.n_samples, step.n_failed) == (3, 41, 1)
+    assert step.first == 3
+    assert step.n_samples == 41
+    assert step.n_failed == 1
 
 
 async def test_ids_and_tool_use_decide_the_groups(job):
-    ask, reply = {"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}
+    ask = {"role": "user", "content": "Q"}
+    reply = {"role": "assistant", "content": "A"}
     rollouts = [[ask, reply | {"content": x}, {"role": "tool", "content": x}, reply] for x in "ab"]
     await job.call(rollouts, [score(1.0), score(1.0)], step=0)
     for rewards in ((1.0, 1.0), (2.0, 3.0)):  # An id means nothing in another call.
@@ -54,7 +58,8 @@ async def test_calls_without_a_step_are_numbered_by_burst(job):
         await job.call(HI, [score(0.0)], took_s, after_s)
     [run] = (await job.settle()).runs
     found = [(step.first, step.n_samples, step.waited_s) for step in run.steps]
-    assert (run.unit, found) == ("burst", [(0, 2, 4), (1, 2, 60), (2, 1, 1)])
+    assert run.unit == "burst"
+    assert found == [(0, 2, 4), (1, 2, 60), (2, 1, 1)]
 
 
 async def test_steady_traffic_is_cut_into_bursts(job):
@@ -82,7 +87,9 @@ async def test_a_long_run_stays_whole_within_a_fixed_size(job):
 async def test_an_outage_counts_as_waiting(job):
     await job.call(HI, [NotReady("no replica")], 600, step=0)
     [step] = await job.steps()
-    assert (step.waited_s, step.n_samples, step.rewards) == (600, 0, {})
+    assert step.waited_s == 600
+    assert step.n_samples == 0
+    assert step.rewards == {}
 
 
 async def test_a_long_call_beside_many_short_ones_counts_once(job):
@@ -98,7 +105,9 @@ async def test_short_jobs_do_not_displace_a_run(job):
     for i in range(40):
         await job.call(HI, [score(0.0)], job=f"command {i}")
     names = [run.job for run in (await job.settle()).runs]
-    assert (len(names), names[0], names[-1]) == (16, "command 39", "trainer")
+    assert len(names) == 16
+    assert names[0] == "command 39"
+    assert names[-1] == "trainer"
 
 
 async def test_the_next_batcher_continues_the_history(job, monkeypatch):
@@ -107,7 +116,8 @@ async def test_the_next_batcher_continues_the_history(job, monkeypatch):
         await asyncio.sleep(0.01)
     successor = Watched(monkeypatch, store=job.store)
     assert len(await successor.steps()) == 1
-    copy, original = await successor.settle(), await job.settle()
+    copy = await successor.settle()
+    original = await job.settle()
     assert pick_current([copy, original]) is original
     await successor.call(HI, [score(2.0)], after_s=60)
     found = [(s.first, s.rewards["reward"].mean, s.waited_s) for s in await successor.steps()]
@@ -134,15 +144,19 @@ async def test_a_reward_that_rises_with_length_gets_a_remark(job):
 
 
 def test_the_usage_log_covers_a_week_within_a_fixed_size():
-    log, week_s = UsageLog(gpus_per_replica=2), 7 * 86_400
+    log = UsageLog(gpus_per_replica=2)
+    week_s = 7 * 86_400
     for now in range(0, week_s + 1, 10):
         log.add(now, forward_s=now / 4, n_replicas=3)
     usage = log.report(3, 1, 2, 3)
     assert MAX_POINTS / 2 <= len(usage.times) <= MAX_POINTS
-    assert (usage.times[0], usage.times[-1]) == (0, week_s)
+    assert usage.times[0] == 0
+    assert usage.times[-1] == week_s
     assert usage.gpu_s_held == pytest.approx([6 * now for now in usage.times])
     both = combine_usage([usage, usage])
-    assert (both.gpu_s_used[-1], both.gpu_s_held[-1], both.tokens) == (week_s, 6 * week_s, 4)
+    assert both.gpu_s_used[-1] == week_s
+    assert both.gpu_s_held[-1] == 6 * week_s
+    assert both.tokens == 4
 
 
 async def test_the_test_chat_of_doctor_gets_no_history(job):

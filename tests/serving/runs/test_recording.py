@@ -45,10 +45,14 @@ async def test_the_extreme_failed_and_some_random_groups_are_kept_whole(job):
     rewards[2, 1] = np.nan
     assert kept["best"] == set(np.argsort(np.nanmax(rewards, 1))[-4:])
     assert kept["worst"] == set(np.argsort(np.nanmin(rewards, 1))[:4])
-    assert (kept["failed"], len(kept["random"])) == ({2}, 8)
+    assert kept["failed"] == {2}
+    assert len(kept["random"]) == 8
     for row in rows:
-        g, ks = int(row["prompt"][0]["content"]), [int(r[0]["content"]) for r in row["responses"]]
-        assert (sorted(ks), row["step"], row["fields"]) == ([0, 1, 2], 5, [{"answer": g}] * 3)
+        g = int(row["prompt"][0]["content"])
+        ks = [int(r[0]["content"]) for r in row["responses"]]
+        assert sorted(ks) == [0, 1, 2]
+        assert row["step"] == 5
+        assert row["fields"] == [{"answer": g}] * 3
         np.testing.assert_array_equal(np.array(row["rewards"], float), rewards[g, ks])
         parts = [each and each["brief"]["value"] for each in row["reward_components"]]
         assert parts == [None if (g, k) == (2, 1) else k for k in ks]
@@ -59,7 +63,8 @@ async def test_token_ids_and_evaluation_are_recorded(job):
     await job.call([[5, 6, 7], np.array([5, 6, 8])], [score(0.0)] * 2, step=1, groups=[0, 0])
     await job.call([("Q", "A")], [score(1.0)], step=1, phase="eval")
     ids, evaluated = await job.rows()
-    assert (ids["responses"], evaluated["phase"]) == ([[5, 6, 7], [5, 6, 8]], "eval")
+    assert ids["responses"] == [[5, 6, 7], [5, 6, 8]]
+    assert evaluated["phase"] == "eval"
     assert evaluated["run"] == (await job.settle()).evaluations[0].steps[0].recording != ids["run"]
 
 
@@ -98,7 +103,8 @@ CONVERSATIONS = [
 @pytest.mark.thorough
 @pytest.mark.parametrize("size", [1, 2, 10])
 async def test_rescoring_with_the_same_model_gives_the_same_bits(job, tmp_path, size):
-    scorer, n_scored = OfflineScorer.load(EngineConfig(model="tiny", device="cpu")), 0
+    scorer = OfflineScorer.load(EngineConfig(model="tiny", device="cpu"))
+    n_scored = 0
     for step, start in enumerate(range(0, len(CONVERSATIONS), size)):
         samples = [Sample.of(each) for each in CONVERSATIONS[start : start + size]]
         results = scorer.score(samples)
@@ -123,7 +129,9 @@ async def test_the_folder_stays_within_its_size_and_spans_the_run(job):
         await job.settle()
         assert sum(file.stat().st_size for file in job.folder.glob("*/*")) <= 2**20
     steps = [row["step"] for row in await job.rows()]
-    assert (steps[0], steps[-1], mine.exists()) == (0, 299, True)
+    assert steps[0] == 0
+    assert steps[-1] == 299
+    assert mine.exists() is True
     assert max(np.diff(steps)) <= 16
 
 

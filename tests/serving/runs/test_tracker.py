@@ -127,7 +127,8 @@ async def test_unnamed_trainers_have_a_history_each_and_displace_no_named_one(jo
         job.now += tracker.IDLE_S
         await send(job, [i, i + 1], job_name="", attempt=f"{i}")
     found = await curves(job)
-    assert (found[:2], found[-1]) == ([flat([39, 40]), flat([38, 39])], flat([1, 2]))
+    assert found[:2] == [flat([39, 40]), flat([38, 39])]
+    assert found[-1] == flat([1, 2])
 
 
 async def test_many_unnamed_workers_lose_no_sample(job):
@@ -167,7 +168,8 @@ async def test_a_crash_loop_keeps_its_curve_within_a_fixed_size(monkeypatch):
     for i in range(50):
         await send(job, [i, i + 1, i + 2], attempt=f"{i}")
     current, *replaced = await curves(job)
-    assert (current, len(replaced)) == (flat(range(52)), tracker.MAX_LAUNCHES - 1)
+    assert current == flat(range(52))
+    assert len(replaced) == tracker.MAX_LAUNCHES - 1
     await job.monitor.claim(range(100))
     assert await job.monitor.claim(range(100)) == set(range(90, 100))
 
@@ -175,13 +177,19 @@ async def test_a_crash_loop_keeps_its_curve_within_a_fixed_size(monkeypatch):
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(8))
 async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, seed):
-    rng, ids = random.Random(seed), itertools.count(0, 8)
-    steps, attempts = dict.fromkeys("abc", 0), Counter()
-    counts, totals, calls, curve = Counter(), Counter(), [], Counter()
+    rng = random.Random(seed)
+    ids = itertools.count(0, 8)
+    steps = dict.fromkeys("abc", 0)
+    attempts = Counter()
+    counts = Counter()
+    totals = Counter()
+    calls = []
+    curve = Counter()
 
     async def deliver(options, rewards, first, lost=()):
         results = [Overloaded("") if i in lost else score(r) for i, r in enumerate(rewards)]
-        sample_ids, after_s = range(first, first + len(rewards)), rng.choice([0, 15, 400])
+        sample_ids = range(first, first + len(rewards))
+        after_s = rng.choice([0, 15, 400])
         chats = [("Q", "A")] * len(rewards)
         await job.call(chats, results, after_s=after_s, sample_ids=sample_ids, **options)
 
@@ -194,14 +202,17 @@ async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, see
             job = await restart(job, monkeypatch)
             continue
         if event == "retry" and calls:
-            (options, rewards, first), cut = rng.choice(calls), rng.randrange(8)
+            options, rewards, first = rng.choice(calls)
+            cut = rng.randrange(8)
             await deliver(options, rewards[cut:], first + cut)
             continue
         if event == "resume" and attempts[name] < 3:
             attempts[name] += 1
-            steps[name], job.now = rng.randint(0, steps[name]), job.now + 60
+            steps[name] = rng.randint(0, steps[name])
+            job.now = job.now + 60
             curve = Counter({k: n for k, n in curve.items() if k[0] != name or k[1] <= steps[name]})
-        is_late, phase = event == "late" and steps[name], "eval" if event == "eval" else "train"
+        is_late = event == "late" and steps[name]
+        phase = "eval" if event == "eval" else "train"
         steps[name] += phase == "train" and not is_late
         step = rng.randint(1, steps[name]) if is_late else steps[name]
         options = {"job_name": name, "attempt": f"{attempts[name]}", "step": step, "phase": phase}
@@ -230,7 +241,8 @@ async def test_the_history_and_its_samples_outlast_ray(job, monkeypatch):
     job = await restart(job, monkeypatch)
     await send(job, [3])
     after = await job.steps()
-    assert (after[:2], after[2].recording) == (before, before[0].recording)
+    assert after[:2] == before
+    assert after[2].recording == before[0].recording
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,9 @@ class LosesFirstReply(httpx.HTTPTransport):
     has_lost = False
 
     def handle_request(self, request):
-        reply, has_lost, self.has_lost = super().handle_request(request), self.has_lost, True
+        reply = super().handle_request(request)
+        has_lost = self.has_lost
+        self.has_lost = True
         reply.read()
         return reply if has_lost else httpx.Response(504)
 

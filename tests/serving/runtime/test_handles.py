@@ -53,7 +53,8 @@ async def test_a_second_handle_works_if_the_replicas_change_before_its_first_upd
             await asyncio.sleep(0.1)
 
         second = new_handle()
-        delayed, deliver = [], own_poll(second)._process_update
+        delayed = []
+        deliver = own_poll(second)._process_update
         own_poll(second)._process_update = delayed.append
         [replica] = actors("Process", APP).values()
         ray.kill(replica)

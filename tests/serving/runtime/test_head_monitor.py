@@ -11,14 +11,16 @@ from support.serving import TEST_TIMEOUT_S
 from cluster.errors import NotReady
 from cluster.serving.runtime.head_monitor import HeadMonitor
 
-FIRST, SECOND = {"NodeID": "first", "Alive": True}, {"NodeID": "second", "Alive": True}
+FIRST = {"NodeID": "first", "Alive": True}
+SECOND = {"NodeID": "second", "Alive": True}
 
 
 class Gcs:
     """Stands in for the GCS, which other tests share. Like Ray, it blocks while it is down."""
 
     def __init__(self):
-        self.nodes, self.n_calls = [FIRST, {"Alive": False}], 0
+        self.nodes = [FIRST, {"Alive": False}]
+        self.n_calls = 0
         self.up = threading.Event()
         self.up.set()
 
@@ -37,7 +39,8 @@ def gcs(monkeypatch):
 
 
 async def test_an_outage_leaves_the_known_nodes_and_starts_no_work(gcs):
-    head, call = HeadMonitor(), AsyncMock(return_value="result")
+    head = HeadMonitor()
+    call = AsyncMock(return_value="result")
     gcs.up.clear()
     assert await head.list_nodes() == [FIRST]
     for _ in range(3):

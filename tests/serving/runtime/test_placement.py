@@ -45,7 +45,8 @@ def find_deployment_nodes(app, deployment):
 @pytest.mark.slow
 def test_only_replicas_run_on_a_gpu_node(ray_cluster, configure):
     node = ray_cluster.add_node(num_cpus=8, num_gpus=1, include_log_monitor=False)
-    head, app = ray_cluster.head_node.node_id, "placed"
+    head = ray_cluster.head_node.node_id
+    app = "placed"
     config = configure(rewards={"rm": {"model": True}, "short": {"rule": {"exact": {}}}})
     try:
         with deployed(config, app, {"ray_actor_options": {"num_gpus": 1}}):

@@ -19,7 +19,8 @@ NEVER_S = 1e9
 
 class Result:
     def __init__(self, response, delay_s=0.0):
-        self.response, self.delay_s = response, delay_s
+        self.response = response
+        self.delay_s = delay_s
 
     async def get_async(self):
         for _ in range(10):  # a response takes several iterations of the caller's event loop
@@ -35,7 +36,9 @@ class Handle:
     app_name = "app"
 
     def __init__(self, *results, lookup_s=0.0):
-        self.results, self.lookup_s, self.n_broadcasts = results, lookup_s, 0
+        self.results = results
+        self.lookup_s = lookup_s
+        self.n_broadcasts = 0
 
     def broadcast(self, method):
         self.n_broadcasts += 1

@@ -40,7 +40,9 @@ class Backends:
     takes_s = 0.1
 
     def __init__(self, fails):
-        self.fails, self.runs, self.began = fails, Counter(), time.monotonic()
+        self.fails = fails
+        self.runs = Counter()
+        self.began = time.monotonic()
         self.budgets = defaultdict(RetryBudget)
 
     @property
@@ -62,7 +64,8 @@ class Backends:
             arguments[-1](name, results)
 
     async def score(self, samples, names=("tests",), patience_s=600, **options):
-        rows, questions = {}, [Question(sample, {}, set(names)) for sample in samples]
+        rows = {}
+        questions = [Question(sample, {}, set(names)) for sample in samples]
         options = CallOptions(patience=Patience(patience_s), **options)
         await ComponentCall(PLAN, self, self.budgets, questions, options, rows.__setitem__).run()
         return [

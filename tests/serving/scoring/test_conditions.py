@@ -17,15 +17,18 @@ from cluster.serving.calls import CallOptions
 from cluster.serving.scoring.component_call import ComponentCall, RetryBudget
 
 GUIDE = Path(__file__).parents[3] / "ops" / "docs" / "rewards.md"
-SKIPPED, FAILED = "not_applicable", "scoring_failed"
-EXACT, JUDGE = {"rule": {"exact": {}}}, {"judge": {}, "when": {"first": 0}}
+SKIPPED = "not_applicable"
+FAILED = "scoring_failed"
+EXACT = {"rule": {"exact": {}}}
+JUDGE = {"judge": {}, "when": {"first": 0}}
 
 
 async def score(rewards, samples, names=None):
     """Return each component's value or error code, given (response, fields) pairs."""
     plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
     questions = [Question(("Hi", text), row, frozenset(names or rewards)) for text, row in samples]
-    rows, shared = {}, (plan, Components(plan), defaultdict(RetryBudget))
+    rows = {}
+    shared = (plan, Components(plan), defaultdict(RetryBudget))
     await ComponentCall(*shared, questions, CallOptions(), rows.__setitem__).run()
     return [{n: c.code or c.value for n, c in rows[i].items()} for i in range(len(samples))]
 

@@ -135,7 +135,8 @@ async def test_json_escapes_in_a_tool_call_cannot_produce_special_tokens(folder)
         "{{ c.function.name }}{% for k, v in c.function.arguments.items() %}{{ k }}={{ v }}"
         "{% endfor %}{% endfor %}{{ eos_token }}{% endfor %}"
     )
-    engine, (tokenizer, _) = load(folder, chat_template=template), load_plain(folder)
+    engine = load(folder, chat_template=template)
+    tokenizer, _ = load_plain(folder)
     escaped = "".join(f"\\u{ord(character):04x}" for character in tokenizer.eos_token)
     plain, forged = (
         [user("Weather?"), call(f'{{"city": "{city}"}}'), user("Well?"), answer("Sunny.")]
@@ -160,7 +161,8 @@ async def test_reasoning_is_switched_off(folder):
 async def test_a_long_input_fails_alone_and_is_never_truncated(folder):
     judge = HostedJudge(load(folder, max_tokens=200, truncate="left"), compare="all_pairs")
     chats = [*CHATS[:2], [user(QUESTION), answer("word " * 200)]]
-    found, without = await judge.score(chats, [0] * 3), await judge.score(CHATS[:2], [0] * 2)
+    found = await judge.score(chats, [0] * 3)
+    without = await judge.score(CHATS[:2], [0] * 2)
     assert values(found) == [*values(without), "too_long"]
 
 
@@ -172,7 +174,8 @@ async def test_blame_for_length_goes_by_tokens(folder, compare, n_digits):
     judge = HostedJudge(load(folder, max_tokens=200), compare=compare, prompt=prompt)
     texts = [*(" there" * n for n in (60, 61, 62)), "1," * (n_digits // 2)]
     chats = [[user(QUESTION), answer(text)] for text in texts]
-    found, inputs = await judge.score(chats, [0] * 4), len(judge.inputs)
+    found = await judge.score(chats, [0] * 4)
+    inputs = len(judge.inputs)
     assert values(found) == [*values(await judge.score(chats[:3], [0] * 3)), "too_long"]
     assert inputs == 6
 
@@ -191,7 +194,8 @@ async def test_an_overlong_prompt_is_not_tokenized_for_each_response(folder, set
         lengths.append(len(text))
         return tokenize(self, text)
 
-    tokenize, lengths = ChatTemplate.tokenize_judge_text, []
+    tokenize = ChatTemplate.tokenize_judge_text
+    lengths = []
     monkeypatch.setattr(ChatTemplate, "tokenize_judge_text", count)
     judge = HostedJudge(load(folder, max_tokens=1000), **settings)
     chats = [("7 + 5, " * 2000, f"It is {i}.") for i in range(16)] + CHATS[:2]
@@ -219,7 +223,8 @@ async def test_unusable_labels_are_found_at_startup(folder, settings, message):
 
 
 async def test_a_judge_s_model_gives_no_reward_of_its_own(folder):
-    offline, served = OfflineScorer(load(folder)), HostedJudge(load(folder)).scorer
+    offline = OfflineScorer(load(folder))
+    served = HostedJudge(load(folder)).scorer
     results = [
         *offline.score(CHATS[:1]),
         *offline.score(CHATS[:1], per_turn=True),
@@ -309,7 +314,8 @@ async def test_the_recipe_of_polar(polar):
     prompt = f"Be brief.\n{QUESTION}"
     text = f"{prompt}\n12<|reward|>{prompt}\n{RESPONSES[0]}[UNUSED_TOKEN_130]"
     ids = tokenizer.encode(tokenizer.bos_token + text, add_special_tokens=False)
-    assert (judge.inputs, ids[-1]) == ([ids], STEP_ID)
+    assert judge.inputs == [ids]
+    assert ids[-1] == STEP_ID
     expected = published(polar, FAMILIES["InternLM2-Reward"], [Encoding(torch.tensor(ids))])
     assert [found.value] == pytest.approx(expected, abs=2e-4)
     assert OfflineScorer(judge.engine).score([text])[0].reward == found.value
@@ -368,7 +374,8 @@ def test_doctor_reports_the_label_mass(hub_model, tmp_path):
 )
 def test_doctor_explains_labels_that_a_model_does_not_use(folder, tmp_path, judge, state, text):
     check = check_config(tmp_path, folder, **judge)
-    assert (check.state, text in check.found) == (state, True), check
+    assert check.state == state, check
+    assert text in check.found, check
 
 
 async def test_the_judges_batcher_learns_which_job_is_calling(folder):
@@ -377,4 +384,5 @@ async def test_the_judges_batcher_learns_which_job_is_calling(folder):
     question = Question(CHATS[0], {"claim": "it is right"}, {"own"})
     await judge.components.compute([question], None, job="0100", job_name="ppo")
     options = judge.iter_results.call_args.args[1]
-    assert (options.job, options.load_name) == ("0100", "ppo")
+    assert options.job == "0100"
+    assert options.load_name == "ppo"

@@ -37,14 +37,17 @@ from cluster.types import SCORING_VERSION, Component
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
-LATE, INVALID = "deadline_exceeded", "invalid_input"
-MODEL, RULE = {"model": True}, {"rule": {"length": {}}}
+LATE = "deadline_exceeded"
+INVALID = "invalid_input"
+MODEL = {"model": True}
+RULE = {"rule": {"length": {}}}
 
 
 class Encoder:
     """Encodes text as its code points, and rejects the text that equals its fingerprint."""
 
-    converter, read_chat = None, Reader(None)
+    converter = None
+    read_chat = Reader(None)
 
     def __init__(self, fingerprint):
         self.fingerprint = fingerprint
@@ -75,13 +78,21 @@ class Service:
     app = "app"
 
     def __init__(self):
-        self.tokenizer, self.engine = "x", EngineConfig(model="m")  # of the replicas
+        # of the replicas
+        self.tokenizer = "x"
+        self.engine = EngineConfig(model="m")
         self.reported = iter(())  # tokenizers that the next probes report instead
         self.probe_delay_s = 0
-        self.revisions, self.heads = repeat("r1"), repeat({"", "kind"})  # one per request
+        # one per request
+        self.revisions = repeat("r1")
+        self.heads = repeat({"", "kind"})
         self.plan_id = self.deployed = None
-        self.requests, self.component_requests, self.loaded, self.n_probes = [], [], [], 0
-        self.metrics, self.adapter_revisions = ServingMetrics(), repeat("k1+r1")
+        self.requests = []
+        self.component_requests = []
+        self.loaded = []
+        self.n_probes = 0
+        self.metrics = ServingMetrics()
+        self.adapter_revisions = repeat("k1+r1")
         self.stats = StatisticsHost(RecordingConfig(), self.metrics, Store())
         self.scorer = CompositeScorer(self, self)
 
@@ -132,7 +143,9 @@ class Service:
 
     async def iter_results(self, encodings, *options):
         self.requests.append(list(encodings))
-        self.options, revision, heads = options, next(self.revisions), next(self.heads)
+        self.options = options
+        revision = next(self.revisions)
+        heads = next(self.heads)
         await sleep(1)
         self.plan_id = self.deployed.id if self.deployed else ""
         for i, e in encodings.items():
@@ -192,7 +205,8 @@ async def test_calls_are_scored_by_their_options_and_share_one_tokenizer(service
 
 async def test_a_rolling_update_changes_the_tokenizer_and_a_rollback_reuses_it(service):
     for model, tokenizer in (("m", "x"), ("n", "y"), ("m", "x"), ("m", "other files")):
-        service.engine, service.tokenizer = EngineConfig(model=model), tokenizer
+        service.engine = EngineConfig(model=model)
+        service.tokenizer = tokenizer
         assert await service.rewards("a", "b") == [97, 98]
     assert service.loaded == [("m", "x"), ("n", "y"), ("m", "other files")]
     assert service.requests == [[0, 1]] * 7, "rejected once after each rolling update"
@@ -200,7 +214,8 @@ async def test_a_rolling_update_changes_the_tokenizer_and_a_rollback_reuses_it(s
 
 async def test_without_a_fingerprint_a_config_change_reloads_the_encoder(service):
     for revision, n_loaded in (("r1", 1), ("r1", 1), ("r2", 2)):
-        service.engine, service.tokenizer = EngineConfig(model="m", revision=revision), ""
+        service.engine = EngineConfig(model="m", revision=revision)
+        service.tokenizer = ""
         await service.scorer.encoder.refresh(None)
         assert len(service.loaded) == n_loaded
 
@@ -243,7 +258,8 @@ async def test_all_scores_of_a_call_come_from_the_final_revision(service):
 
 
 async def test_all_scores_of_a_call_come_from_the_final_head_settings(service):
-    heads, score_all = chain(["label=0"], repeat("label=1")), service.iter_results
+    heads = chain(["label=0"], repeat("label=1"))
+    score_all = service.iter_results
 
     async def iter_results(*arguments):
         head = next(heads)
@@ -263,7 +279,8 @@ async def test_a_deep_conversation_or_deep_fields_fail_only_their_sample(service
     if rewards:
         service.deploy(**rewards)
     good, *failed = await service.rewards("a", [deep], "a", fields=[{}, {}, deep])
-    assert (good, failed) == (97 + len(rewards) // 2, [INVALID] * 2)
+    assert good == 97 + len(rewards) // 2
+    assert failed == [INVALID] * 2
 
 
 async def test_a_call_whose_revisions_never_agree_fails_at_its_deadline(service):
@@ -278,7 +295,8 @@ async def test_available_items_are_scored_even_if_others_arrive_too_late(service
 
 
 async def test_while_no_replica_responds_each_call_ends_at_its_own_deadline(service):
-    service.probe_delay_s, patient = 100, create_task(service.rewards("a"))
+    service.probe_delay_s = 100
+    patient = create_task(service.rewards("a"))
     assert await asyncio.wait_for(service.rewards("a", deadline_s=5), 6) == [LATE]
     assert await patient == [97]
     assert await service.rewards("a", deadline_s=-1) == [LATE]
@@ -347,7 +365,8 @@ TURN_REWARDS = tuple(sum(map(ord, str(EPISODE[:end]))) for end in (2, 4, 6))
 
 def alter_first_turn(service, *changes):
     """Apply one of `changes` to the first result of each of the next requests."""
-    results, changes = service.iter_results, iter(changes)
+    results = service.iter_results
+    changes = iter(changes)
 
     async def altered(*arguments):
         change = next(changes, lambda result: result)
@@ -360,7 +379,8 @@ def alter_first_turn(service, *changes):
 async def test_turns_are_submitted_together_and_rescored_if_their_revisions_differ(service):
     alter_first_turn(service, lambda score: replace(score, reward=0.0, revision="older"))
     [score] = await service.score({0: EPISODE}, per_turn=True)
-    assert (score.turn_rewards, service.requests) == (TURN_REWARDS, [[0, 1, 2]] * 2)
+    assert score.turn_rewards == TURN_REWARDS
+    assert service.requests == [[0, 1, 2]] * 2
     alter_first_turn(service, *[lambda score: replace(score, revision="older")] * 10_000)
     assert await service.rewards(EPISODE, deadline_s=None, per_turn=True) == ["revision_changed"]
 
@@ -368,7 +388,8 @@ async def test_turns_are_submitted_together_and_rescored_if_their_revisions_diff
 async def test_a_failed_turn_fails_its_conversation_only(service):
     alter_first_turn(service, lambda _: errors.NotFinite("NaN"))
     error, score = await service.score({0: EPISODE, 1: EPISODE}, per_turn=True)
-    assert (error.code, str(error)) == ("not_finite", "item 0: assistant turn 0: NaN")
+    assert error.code == "not_finite"
+    assert str(error) == "item 0: assistant turn 0: NaN"
     assert score.turn_rewards == TURN_REWARDS
 
 
@@ -382,7 +403,8 @@ async def test_the_token_limit_counts_the_shared_prefix_of_the_turns_once(servic
 async def test_turn_rewards_are_the_models_while_the_reward_is_the_total(service):
     service.deploy(quality={**MODEL, "weight": 2, "if_failed": 0}, brief=RULE)
     [score] = await service.score({0: EPISODE}, per_turn=True)
-    assert (score.reward, score.turn_rewards) == (2 * TURN_REWARDS[-1] + 1, TURN_REWARDS)
+    assert score.reward == 2 * TURN_REWARDS[-1] + 1
+    assert score.turn_rewards == TURN_REWARDS
     assert await service.rewards(EPISODE, rewards=["brief"], per_turn=True) == [INVALID]
     alter_first_turn(service, lambda _: errors.ScoringFailed("crashes"))
     assert await service.rewards(EPISODE, per_turn=True) == ["scoring_failed"], (
@@ -394,10 +416,8 @@ async def test_turn_rewards_are_the_models_while_the_reward_is_the_total(service
 
 
 async def test_a_service_without_composite_rewards_fetches_no_components(service):
-    assert (await service.rewards("a", fields=[{"answer": "b"}]), service.component_requests) == (
-        [97],
-        [],
-    )
+    assert await service.rewards("a", fields=[{"answer": "b"}]) == [97]
+    assert service.component_requests == []
     with pytest.raises(InvalidInput, match="model's reward only"):
         await service.rewards("a", rewards=["quality"])
 
@@ -411,7 +431,8 @@ async def test_each_result_has_all_rewards_and_their_total_which_is_transformed(
     assert summarize(items) == [98, INVALID, "scoring_failed", INVALID]
     values = {name: one.value for name, one in items[0].components.items()}
     assert values == {"quality": 97, "brief": 0.5, "seen": 0.5}
-    assert (items[0].transformed_reward, items[2].components["quality"].value) == (196, 99)
+    assert items[0].transformed_reward == 196
+    assert items[2].components["quality"].value == 99
 
 
 async def test_a_call_that_selects_rewards_or_an_adapter_computes_no_others(service):
@@ -420,7 +441,9 @@ async def test_a_call_that_selects_rewards_or_an_adapter_computes_no_others(serv
     assert await service.rewards("a", rewards=["quality"]) == [97]
     for alone, model in (({"rewards": []}, "m:"), ({"adapter": "kind"}, "m:kind")):
         (item,) = await service.score({0: "a"}, **alone)
-        assert (item.reward, item.model, item.components) == (97, model, {})
+        assert item.reward == 97
+        assert item.model == model
+        assert item.components == {}
     assert service.component_requests == [[{"brief"}]]
     for adapter, why in (("", "no reward 'other'"), ("kind", "mutually exclusive")):
         with pytest.raises(InvalidInput, match=why):
@@ -432,7 +455,9 @@ async def test_an_adapter_scores_in_place_of_a_model_without_a_head(service):
     service.heads = repeat({"kind"})
     assert await service.rewards("a") == await service.rewards("a") == [2]
     (item,) = await service.score({0: "a"}, rewards=[])
-    assert (item.reward, item.model, item.components) == (97, "m:kind", {})
+    assert item.reward == 97
+    assert item.model == "m:kind"
+    assert item.components == {}
 
 
 async def test_each_row_gets_the_rewards_of_its_route(service):
@@ -476,7 +501,9 @@ async def test_samples_without_a_model_component_are_neither_tokenized_nor_score
     assert await service.rewards("x", fields=[{"kind": "math"}]) == [1]
     service.deploy(brief={**RULE, "weight": 2})
     (score,) = await service.score({0: "x"}, rewards=["brief"])
-    assert (score.reward, score.model, score.scoring_version) == (2, "", SCORING_VERSION)
+    assert score.reward == 2
+    assert score.model == ""
+    assert score.scoring_version == SCORING_VERSION
     stream = service.stream(ScoringCall(1, feed({0: "x"}), CallOptions()))
     assert [result async for result in stream] == [(0, score)]
     assert service.loaded == service.requests == []
@@ -493,9 +520,11 @@ async def test_a_connected_client_can_request_a_newly_deployed_reward(service):
 
 async def test_all_components_of_a_total_use_one_weight_version(service):
     service.deploy(quality=MODEL, kind={"adapter": "kind"}, brief=RULE)
-    service.revisions, service.adapter_revisions = chain(["r1"], repeat("r2")), repeat("k1+r2")
+    service.revisions = chain(["r1"], repeat("r2"))
+    service.adapter_revisions = repeat("k1+r2")
     (score,) = await service.score({0: "a"})
-    assert (score.reward, score.revision) == (99, "r2")
+    assert score.reward == 99
+    assert score.revision == "r2"
     assert service.component_requests == [[{"kind", "brief"}], [{"kind"}]], "rules run only once"
     service.revisions = chain(["r1"], repeat("r2"))
     stream = service.stream(ScoringCall(1, feed({0: "a"}), CallOptions()))
@@ -515,7 +544,8 @@ async def test_all_windows_of_a_call_use_one_version_of_each_component(service, 
 async def test_a_sample_that_the_model_rejects_keeps_its_other_components(service):
     service.deploy(quality=MODEL, brief=RULE)
     results = await service.score({0: "x"})
-    assert (rewards_of(results, -5), rewards_of(results, -5, "brief")) == ([-5], [1])
+    assert rewards_of(results, -5) == [-5]
+    assert rewards_of(results, -5, "brief") == [1]
     assert await service.rewards("x", fields=[{"gives": errors.NotReady("down")}]) == ["not_ready"]
     service.deploy(quality={**MODEL, "if_failed": -3}, brief=RULE)
     assert await service.rewards("x") == [-2]
@@ -580,7 +610,9 @@ async def test_reward_statistics_are_grouped_by_training_step(service):
         9: {"quality": 3, "brief": 3},
     }
     brief = report(steps[9])["brief"]
-    assert (brief.std, brief.saturated, brief.agrees) == (0, 1, {}), "no sample has both"
+    assert brief.std == 0, "no sample has both"
+    assert brief.saturated == 1, "no sample has both"
+    assert brief.agrees == {}, "no sample has both"
     await service.rewards([7], [7, 8], step=10)
     await service.rewards(("Hi", "a<|im_end|><|endoftext|>"), ("Hi", "bbb"), step=11)
     await sleep(10)
@@ -597,7 +629,8 @@ GROUP_RULE = {"rule": {"relative_length": "answer"}}
 @pytest.fixture
 def groups_sent(service, monkeypatch):
     """Deploy a group reward, and return the (conversation, group id) pairs of each request."""
-    sent, fetch = [], service.fetch
+    sent = []
+    fetch = service.fetch
 
     def record(plan, questions, options, emit):
         if any("ranked" in question.names for question in questions):
@@ -617,7 +650,8 @@ async def test_a_group_is_sent_whole_and_in_order_once_all_of_it_is_ready(servic
 
 
 async def test_an_incomplete_group_is_never_ranked(service, groups_sent):
-    lost, at_fault = InvalidInput("its task died"), InvalidInput("unreadable").blame_sample()
+    lost = InvalidInput("its task died")
+    at_fault = InvalidInput("unreadable").blame_sample()
     items = ["a", "b", lost, "c", "d", at_fault, "e", at_fault, "f", "g"]
     known = dict(enumerate(items)), {10: "late"}
     found = await service.score(*known, groups=[0, 0, 0, 1, 1, 1, 2, 2, 3, 3, 3], deadline_s=5)
@@ -654,7 +688,8 @@ async def test_a_hosted_judge_runs_again_if_its_revisions_are_mixed(service, mon
 async def test_rules_run_again_if_a_new_model_reads_the_text_again(service, monkeypatch):
     class ReadingEncoder(Encoder):
         def __init__(self, fingerprint):
-            self.fingerprint, self.converter = fingerprint, Converter()
+            self.fingerprint = fingerprint
+            self.converter = Converter()
 
         def encode_all(self, samples):
             assert all(map(self.converter.read, samples))
@@ -674,7 +709,9 @@ async def test_rules_run_again_if_a_new_model_reads_the_text_again(service, monk
 async def test_the_ingress_tokenizes_a_rejected_sample_once_per_tokenizer(
     service, monkeypatch, tokenizer, n_encoded
 ):
-    encoded, encode_all, accept = [], Encoder.encode_all, service.iter_results
+    encoded = []
+    encode_all = Encoder.encode_all
+    accept = service.iter_results
 
     def count(self, samples):
         encoded.extend(samples)
@@ -689,11 +726,14 @@ async def test_the_ingress_tokenizes_a_rejected_sample_once_per_tokenizer(
 
     monkeypatch.setattr(Encoder, "encode_all", count)
     monkeypatch.setattr(ingress, "BatcherClient", lambda *_, **__: service)
-    scorer, service.iter_results = ingress.ServiceScorer("app", 100, service.metrics), reject
+    scorer = ingress.ServiceScorer("app", 100, service.metrics)
+    service.iter_results = reject
     for _ in range(3):
         assert await post("ab") == ["overloaded"] * 2
-    service.iter_results, service.tokenizer = accept, tokenizer
-    assert (await post("bca"), len(encoded)) == ([98, 99, 97], n_encoded)
+    service.iter_results = accept
+    service.tokenizer = tokenizer
+    assert await post("bca") == [98, 99, 97]
+    assert len(encoded) == n_encoded
 
 
 async def test_a_plan_that_another_call_fetched_applies_although_a_refresh_fails(service):

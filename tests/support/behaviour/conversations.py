@@ -16,7 +16,8 @@ except ImportError:  # 0.3.0 and earlier
     from cluster.data.formats import ask_of
 
 QUESTION = "What is 7 + 5?"
-BOS, HEADER = "<|begin_of_text|>", "<|start_header_id|>assistant<|end_header_id|>\n\n"
+BOS = "<|begin_of_text|>"
+HEADER = "<|start_header_id|>assistant<|end_header_id|>\n\n"
 CALL = {"id": "1", "type": "function", "function": {"name": "add", "arguments": {"a": 7}}}
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "Adds numbers."}}]
 ROLES = (
@@ -121,7 +122,8 @@ def _list_rows():
         yield f"group {text}", {"prompt": text, "responses": ["12", " 13"]}
     for text in RESPONSES[::4]:
         yield f"response {text}", {"prompt": QUESTION, "response": text}
-    pair, chat = {"prompt": "Q", "response": "12"}, {"messages": [user("Q"), answer()]}
+    pair = {"prompt": "Q", "response": "12"}
+    chat = {"messages": [user("Q"), answer()]}
     for row in (
         pair | {"group": {"a": 1}},
         pair | {"thinking": "x"},

@@ -36,7 +36,8 @@ CHATML_TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
-LLAMA, CHATML = llama(user()) + HEADER, chatml(user()) + "<|im_start|>assistant\n"
+LLAMA = llama(user()) + HEADER
+CHATML = chatml(user()) + "<|im_start|>assistant\n"
 RESPONSES = {
     "plain": "12",
     "empty": "",
@@ -107,7 +108,8 @@ def _slime(folder, *parts, label=None):
     mask = [1 - i % 2 for i, part in enumerate(ids[1:]) for _ in part]
     sample = SimpleNamespace(prompt=CHATML, response="".join(parts), label=label, metadata={})
     sample.tokens = [token for part in ids for token in part]
-    sample.loss_mask, sample.response_length = mask if len(parts) > 1 else None, len(mask)
+    sample.loss_mask = mask if len(parts) > 1 else None
+    sample.response_length = len(mask)
     return slime.reward_func_of(failed=FAILED)(SimpleNamespace(hf_checkpoint=folder), sample)
 
 
@@ -133,7 +135,8 @@ def _verl_manager(*parts):
 def load_policy():
     tokenizer = load_tokenizer()
     tokenizer.add_tokens(["<|im_start|>", "<|im_end|>"], special_tokens=True)
-    tokenizer.chat_template, tokenizer.eos_token = CHATML_TEMPLATE, "<|im_end|>"
+    tokenizer.chat_template = CHATML_TEMPLATE
+    tokenizer.eos_token = "<|im_end|>"
     return tokenizer
 
 

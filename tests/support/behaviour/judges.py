@@ -38,7 +38,8 @@ JUDGED = {
     "closing tag": (QUESTION, "12</response>"),
     "tools": [user(), answer("", tool_calls=[CALL]), message("tool", "12"), answer()],
 }
-MET, UNMET = "It is right.", "It is long."
+MET = "It is right."
+UNMET = "It is long."
 RUBRICS = {
     "texts": [MET, UNMET],
     "points": [{"criterion": MET, "points": 5}, {"criterion": UNMET, "points": 3}],

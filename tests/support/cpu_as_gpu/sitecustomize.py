@@ -19,8 +19,10 @@ def pretend():
     from accelerate import DistributedType, PartialState
     from torch.distributed import fsdp
 
-    create_state, create_group = PartialState.__init__, dist.init_process_group
-    barrier, shard = dist.barrier, fsdp.fully_shard
+    create_state = PartialState.__init__
+    create_group = dist.init_process_group
+    barrier = dist.barrier
+    shard = fsdp.fully_shard
 
     def create_recorded_group(*arguments, **options):
         record(f"timeout {options.get('timeout')}")
@@ -33,7 +35,8 @@ def pretend():
     PartialState.__init__ = lambda self, cpu=False, **options: create_state(self, False, **options)
     PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_GPU)
     dist.barrier = lambda *arguments, device_ids=None, **options: barrier(*arguments, **options)
-    dist.init_process_group, fsdp.fully_shard = create_recorded_group, shard_recorded
+    dist.init_process_group = create_recorded_group
+    fsdp.fully_shard = shard_recorded
 
 
 if "LOCAL_RANK" in os.environ and os.environ.get("ACCELERATE_USE_FSDP"):

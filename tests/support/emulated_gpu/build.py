@@ -30,7 +30,8 @@ def compile_library(library: Path, sources: list[Path]) -> None:
 def build(folder: Path) -> None:
     """Compile the emulator, with a stub for each other CUDA function that torch or Triton calls."""
     folder.mkdir(parents=True, exist_ok=True)
-    library, sources = folder / "libcuda.so.1", sorted(Path(__file__).parent.glob("*.c"))
+    library = folder / "libcuda.so.1"
+    sources = sorted(Path(__file__).parent.glob("*.c"))
     compile_library(without_stubs := folder / "without_stubs.so", sources)
     called = list_cuda_functions(
         "--undefined-only", *(SITE / f"torch/lib/lib{name}.so" for name in TORCH_LIBRARIES)

@@ -40,10 +40,12 @@ def save_sparse_checkpoint(folder, model_type="llama", **changes):
     config = transformers.AutoConfig.for_model(model_type, **LLAMA_8B | changes)
     with torch.device("meta"):
         module = transformers.AutoModelForSequenceClassification.from_config(config)
-    config.architectures, config.dtype = [type(module).__name__], "bfloat16"
+    config.architectures = [type(module).__name__]
+    config.dtype = "bfloat16"
     config.save_pretrained(folder)
     transformers.AutoTokenizer.from_pretrained(locate("tiny")).save_pretrained(folder)
-    header, end = {"__metadata__": {"format": "pt"}}, 0
+    header = {"__metadata__": {"format": "pt"}}
+    end = 0
     for name, tensor in module.state_dict().items():
         start, end = end, end + 2 * tensor.numel()
         header[name] = {"dtype": "BF16", "shape": tensor.shape, "data_offsets": [start, end]}

@@ -108,7 +108,8 @@ class Values(TorchDispatchMode):
             self.recording.append(step)
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
-        kwargs, name = kwargs or {}, operator._schema.name
+        kwargs = kwargs or {}
+        name = operator._schema.name
         result = operator(*args, **kwargs)
         inputs = [x for x in tree_leaves((args, kwargs)) if isinstance(x, torch.Tensor)]
         outputs = [x for x in tree_leaves(result) if isinstance(x, torch.Tensor)]
@@ -142,7 +143,8 @@ class Values(TorchDispatchMode):
 @contextmanager
 def computed_values():
     """Give values to operators, Triton kernels and CUDA graphs within the block."""
-    mode, graph = Values(), torch.cuda.CUDAGraph
+    mode = Values()
+    graph = torch.cuda.CUDAGraph
 
     def launch(name, grid, arguments, constants, in_place=False, original=gpu.launch):
         original(name, grid, arguments, constants, in_place)

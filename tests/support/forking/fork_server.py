@@ -68,7 +68,8 @@ def import_serve(*others):
 
 def serve(listener):
     """Fork a child per connection. Only the children return, with their program and streams."""
-    children, busy = {}, time.monotonic()
+    children = {}
+    busy = time.monotonic()
     while os.path.exists(listener.getsockname()) and time.monotonic() < busy + IDLE_S:
         for ready in select.select([listener, *children], [], [], 0.2 if children else 2)[0]:
             if ready is not listener:
@@ -125,7 +126,8 @@ def run(first, *rest):
 
 
 def main():
-    own_path, own_variables = sys.path[:], dict(os.environ)
+    own_path = sys.path[:]
+    own_variables = dict(os.environ)
     gc.disable()
     import_each(*LIBRARIES)
     if sys.argv[1] == "ray":

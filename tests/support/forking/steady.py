@@ -6,7 +6,8 @@ import subprocess
 import sys
 from importlib.machinery import SourceFileLoader
 
-write_bytecode, start_process = SourceFileLoader.set_data, subprocess.Popen.__init__
+write_bytecode = SourceFileLoader.set_data
+start_process = subprocess.Popen.__init__
 
 
 def write_unless_temporary(self, path, data, **options):

@@ -63,7 +63,8 @@ def call_slime(
     file.write_text("".join(json.dumps({"text": each.prompt}) + "\n" for each in rollouts))
     samples = Dataset(str(file), tokenizer, None, None, apply_chat_template=True).samples
     for sample, rollout in zip(samples, rollouts, strict=True):
-        sample.response, sample.label = tokenizer.decode(rollout.ids), label
+        sample.response = tokenizer.decode(rollout.ids)
+        sample.label = label
     samples[0].custom_rm_path = flags.get("custom_rm_path")  # as slime does in evaluation
     args = SimpleNamespace(
         **{"custom_rm_path": None, "hf_checkpoint": tokenizer.name_or_path} | flags
@@ -124,19 +125,19 @@ def run_verl(
         settings = [f"actor_rollout_ref.model.path={policy}", *overrides]
         settings.append("actor_rollout_ref.rollout.name=vllm")  # required, but never started
         config = compose("verl_ppo" if recipe else "ppo_trainer", settings)
-    config, script = migrate_legacy_reward_impl(config), iter(turns)
+    config = migrate_legacy_reward_impl(config)
+    script = iter(turns)
 
     async def run() -> list[float]:
         async def generate(**_: Any) -> Any:
             return TokenOutput(token_ids=next(script))
 
         method = SimpleNamespace(remote=RewardLoopWorker(config).compute_score)
-        server, workers = (
-            SimpleNamespace(generate=generate),
-            [SimpleNamespace(compute_score=method)],
-        )
+        server = SimpleNamespace(generate=generate)
+        workers = [SimpleNamespace(compute_score=method)]
         agent = AgentLoopWorker(config, server, None, workers)
-        data, rewards = RLHFDataset(str(file), agent.tokenizer, config.data), []
+        data = RLHFDataset(str(file), agent.tokenizer, config.data)
+        rewards = []
         for i in range(len(prompts)):
             batch = await agent.generate_sequences(
                 DataProto.from_single_dict(collate_fn([data[i]]))
@@ -156,7 +157,8 @@ def train_with_trl(
 
     from cluster.integrations.trl import reward_cluster
 
-    rollouts, rewards = [], []
+    rollouts = []
+    rewards = []
 
     class Recording(GRPOTrainer):
         def _calculate_rewards(self, inputs: Any, asked: Any, completions: Any, ids: Any) -> Any:

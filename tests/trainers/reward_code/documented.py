@@ -38,7 +38,8 @@ PAGE = Path(__file__).resolve().parents[3] / "ops/docs/trainers.md"
 PROMPT = [{"role": "user", "content": "What is 7 + 5?"}]
 RESPONSES = ["7 + 5 = 12", "Bananas.", "It is 13, I think."]
 WITH_LONG = [*RESPONSES, "word " * 9000 + "end"]
-FAILED, FAILED_SHARE = -5.0, -0.2
+FAILED = -5.0
+FAILED_SHARE = -0.2
 Results = Iterator[tuple[str, list[float], float | None]]
 
 
@@ -99,7 +100,8 @@ def run_verl(policy: Any) -> Results:
     join_ray()  # The manager `remote` starts actors.
 
     def run(*overrides: str) -> list[float]:
-        prompts, settings = [PROMPT] * len(turns), [*common, *overrides]
+        prompts = [PROMPT] * len(turns)
+        settings = [*common, *overrides]
         return calls.run_verl(prompts, turns, policy.name_or_path, Path(), settings, recipe=False)
 
     for case, overrides in cases.items():
@@ -128,11 +130,13 @@ def run_trl(policy: Any) -> Results:
         return [float("12" in each[0]["content"]) for each in completions]
 
     [source] = read_blocks("TRL", policy)
-    rows, config = [{"prompt": PROMPT}] * len(WITH_LONG), GRPOConfig(use_cpu=True, bf16=False)
+    rows = [{"prompt": PROMPT}] * len(WITH_LONG)
+    config = GRPOConfig(use_cpu=True, bf16=False)
     names = {"GRPOTrainer": partial(GRPOTrainer, args=config), "my_reward": my_reward}
     names |= {"policy": policy.name_or_path, "prompts": Dataset.from_list(rows)}
     exec(source, names)
-    trainer, ids = names["trainer"], [each.ids for each in build_rollouts(policy, WITH_LONG)]
+    trainer = names["trainer"]
+    ids = [each.ids for each in build_rollouts(policy, WITH_LONG)]
     completions = [[{"role": "assistant", "content": text}] for text in WITH_LONG]
     columns = trainer._calculate_rewards(rows, [PROMPT] * len(rows), completions, ids)
     totals = (columns @ trainer.reward_weights).tolist()
@@ -164,10 +168,12 @@ def run_slime(policy: Any) -> Results:
     Path("reward.py").write_text(source)
     sys.path.append(str(Path.cwd()))
     run = partial(calls.call_slime, build_rollouts(policy, WITH_LONG), policy, Path(), label="5")
-    f1, added = {"rm_type": "f1", "reward_key": None}, read_flags(source)
+    f1 = {"rm_type": "f1", "reward_key": None}
+    added = read_flags(source)
     yield "sum", subtract(run(**f1, **added), run(**f1)), FAILED_SHARE
     dapo = {"rm_type": "dapo", "reward_key": "score"}
-    totals, own = run(**dapo, **added), run(**dapo)
+    totals = run(**dapo, **added)
+    own = run(**dapo)
     shares = [a.pop("score") - b.pop("score") for a, b in zip(totals, own, strict=True)]
     assert totals == own
     yield "sum under a key", shares, FAILED_SHARE
@@ -197,7 +203,8 @@ def run_verifiers(policy: Any) -> Results:
 
     [source] = read_blocks("verifiers", policy)
     config = TaskConfig.model_validate(tomllib.loads(source)["env"]["taskset"]["task"])
-    task, rewards = Task(TaskData(prompt=PROMPT[0]["content"]), config), []
+    task = Task(TaskData(prompt=PROMPT[0]["content"]), config)
+    rewards = []
     for text in RESPONSES:
         response = MessageNode(parent=0, message={"role": "assistant", "content": text})
         trace = Trace(
@@ -217,7 +224,8 @@ def run_skyrl(policy: Any) -> Results:
     source, command = read_blocks("SkyRL", policy)
     namespace: dict[str, Any] = {"__name__": "__main__"}
     exec(source, namespace)
-    turns, file = [each.ids for each in build_rollouts(policy, WITH_LONG)], Path.cwd() / "found"
+    turns = [each.ids for each in build_rollouts(policy, WITH_LONG)]
+    file = Path.cwd() / "found"
 
     class Generation:
         """Replaces `BasePPOExp`, which needs GPUs, with its generator."""
@@ -244,7 +252,8 @@ def run_skyrl(policy: Any) -> Results:
 
             client = SimpleNamespace(generate=generate, finish_session=finish)
             settings = self.cfg.generator, self.cfg.environment.skyrl_gym
-            generator, rewards = SkyRLGymGenerator(*settings, client, policy), []
+            generator = SkyRLGymGenerator(*settings, client, policy)
+            rewards = []
             for _ in turns:
                 row = {"prompts": [PROMPT], "env_classes": ["reward_cluster"], "env_extras": [{}]}
                 [reward] = asyncio.run(generator.generate(row))["rewards"]
@@ -273,7 +282,8 @@ def run_nemo_rl(policy: Any) -> Results:
     source, settings = read_blocks("NeMo-RL", policy)
     Path("launch.py").write_text(source)
     runpy.run_path("launch.py")
-    config, file = yaml.safe_load(settings), Path("train.jsonl").resolve()
+    config = yaml.safe_load(settings)
+    file = Path("train.jsonl").resolve()
     file.write_text(json.dumps({"input": PROMPT[0]["content"], "output": "12"}))
     train = {"dataset_name": "ResponseDataset", "processor": "math_hf_data_processor"}
     own = {"train": {**train, "data_path": str(file)}, "max_input_seq_length": 512}

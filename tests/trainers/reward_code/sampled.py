@@ -38,7 +38,8 @@ def sample(tokenizer: Any) -> list[Rollout]:
 
 
 def run_openrlhf(policy: Any) -> Results:
-    rollouts, route = sample(policy), f"{os.environ['REWARD_CLUSTER_URL']}/get_reward"
+    rollouts = sample(policy)
+    route = f"{os.environ['REWARD_CLUSTER_URL']}/get_reward"
     single = [each for each in rollouts if len(each.prompt) == 1]
     for name, url in (("hook", str(RECIPES / "openrlhf_reward.py")), ("HTTP", route)):
         for case, selected, templated, max_len in (
@@ -51,7 +52,8 @@ def run_openrlhf(policy: Any) -> Results:
 
 
 def run_slime(policy: Any) -> Results:
-    rollouts, hook = sample(policy), "cluster.integrations.slime.reward_func"
+    rollouts = sample(policy)
+    hook = "cluster.integrations.slime.reward_func"
     yield "hook", rollouts, calls.call_slime(rollouts, policy, Path.cwd(), custom_rm_path=hook)
     remote = {"rm_type": "remote_rm", "rm_url": f"{os.environ['REWARD_CLUSTER_URL']}/get_reward"}
     yield "HTTP", rollouts, calls.call_slime(rollouts, policy, Path.cwd(), **remote)

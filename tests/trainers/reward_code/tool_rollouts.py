@@ -39,7 +39,8 @@ PARAMETERS = {
 FUNCTION = {"name": "look_up", "description": "Looks up a fact.", "parameters": PARAMETERS}
 EPISODES: list[list[list[str]]] = [[], [["sum"]], [["quote"], ["json"]], [["sum", "quote"]]]
 """The queries of each turn before the answer."""
-REASONING, ANSWER = "Look it up.", "It is 12."
+REASONING = "Look it up."
+ANSWER = "It is 12."
 
 
 class Family(NamedTuple):
@@ -77,7 +78,8 @@ def save_policy(vocabulary: str, family: Family, folder: Path) -> str:
     tokenizer.add_tokens(family.tokens, special_tokens=True)
     templates = distribution("trl").locate_file("trl/chat_templates")  # TRL may be hidden.
     tokenizer.chat_template = (templates / f"{family.template}.jinja").read_text()
-    tokenizer.bos_token, tokenizer.eos_token = None, family.stops[0]
+    tokenizer.bos_token = None
+    tokenizer.eos_token = family.stops[0]
     tokenizer.pad_token = "<|endoftext|>"
     tokenizer.save_pretrained(folder)
     AutoConfig.for_model(family.model_type, architectures=["ForCausalLM"]).save_pretrained(folder)
@@ -90,7 +92,8 @@ def call_verl_tool_loop(
     vocabulary: str, family: Family, work: Path
 ) -> tuple[list[Chat], list[float]]:
     policy = save_policy(vocabulary, family, work / family.template / family.stops[0][2:-2])
-    tokenizer, file = AutoTokenizer.from_pretrained(policy), work / "tools.py"
+    tokenizer = AutoTokenizer.from_pretrained(policy)
+    file = work / "tools.py"
     file.write_text(f"FACTS = {FACTS!r}\n{TOOL_FILE}")
     is_harmony = family.tool_format == "gpt-oss"  # It makes one call per turn.
     episodes = [each for each in EPISODES if not (is_harmony and any(len(q) > 1 for q in each))]
@@ -144,7 +147,8 @@ def _build_chat(episode: Sequence[Sequence[str]], is_harmony: bool) -> Chat:
     return Chat(messages, [{"type": "function", "function": FUNCTION}])
 
 
-_CODE, _SEARCH = "<code>print(7 + 5)</code><|im_end|>", "<search>7 + 5</search>"
+_CODE = "<code>print(7 + 5)</code><|im_end|>"
+_SEARCH = "<search>7 + 5</search>"
 _BOXED = "Answer: \\boxed{12}<|im_end|>"
 SLIME_EXAMPLES = {
     "ReTool": (
@@ -169,7 +173,8 @@ def call_slime_example(vocabulary: str, name: str, work: Path) -> tuple[list[Cha
     sys.path.append(str(file.parent))
     example: Any = import_module(file.name)
     policy = save_policy(vocabulary, FAMILIES["Qwen"], work / "slime")
-    tokenizer, execute = AutoTokenizer.from_pretrained(policy), example.execute_predictions
+    tokenizer = AutoTokenizer.from_pretrained(policy)
+    execute = example.execute_predictions
     script = iter(turn for episode in episodes for turn in episode)
     chats: list[Chat] = []
 
@@ -188,7 +193,9 @@ def call_slime_example(vocabulary: str, name: str, work: Path) -> tuple[list[Cha
     async def search(_: str) -> str:
         return FACTS["quote"]
 
-    example.post, example.execute_predictions, example.search = generate, record, search
+    example.post = generate
+    example.execute_predictions = record
+    example.search = search
     (work / "slime.jsonl").write_text((json.dumps({"text": [QUESTION]}) + "\n") * len(episodes))
     data = Dataset(str(work / "slime.jsonl"), tokenizer, None, None, apply_chat_template=True)
     args = _SlimeFlags(

@@ -22,7 +22,9 @@ class Generator:
         self.banned = [i for i in tokenizer.added_tokens_decoder if i != self.eos]
         self.calls = torch.tensor([i for t, i in tokenizer.vocab.items() if "<tool_call>" in t])
         self.random = torch.Generator().manual_seed(seed)
-        self.gates, self.version, self.batches = Path(path).parent / "gates", None, {}
+        self.gates = Path(path).parent / "gates"
+        self.version = None
+        self.batches = {}
 
     @torch.no_grad()
     def load(self, name, weight):
@@ -46,7 +48,9 @@ class Generator:
     @torch.no_grad()
     def _generate(self, prompts, limit, temperature):
         ids = pad_sequence(prompts, batch_first=True, padding_value=-1, padding_side="left")
-        mask, cache, results = (ids >= 0).long(), None, [([], []) for _ in prompts]
+        mask = (ids >= 0).long()
+        cache = None
+        results = [([], []) for _ in prompts]
         for _ in range(limit):
             positions = (mask.cumsum(1) - 1)[:, -ids.shape[1] :]
             out = self.model(ids.clamp(min=0), mask, positions, cache, use_cache=True)
@@ -66,7 +70,8 @@ class Generator:
                     log_probs.append(float(row[token]))
             if all(self.eos in tokens for tokens, _ in results):
                 break
-            mask, cache = torch.cat([mask, torch.ones_like(ids)], 1), out.past_key_values
+            mask = torch.cat([mask, torch.ones_like(ids)], 1)
+            cache = out.past_key_values
         return results
 
 

@@ -59,7 +59,8 @@ def _(module):
 
 @after_import("openrlhf.utils.deepspeed.deepspeed")
 def _(module):
-    make_mesh, initialize = module.init_device_mesh, module.deepspeed.initialize
+    make_mesh = module.init_device_mesh
+    initialize = module.deepspeed.initialize
     module.init_device_mesh = lambda _, *a, **k: make_mesh("cpu", *a, **k)
 
     def initialize_with_torch_adam(*a, config, **k):  # DeepSpeed would compile its own Adam

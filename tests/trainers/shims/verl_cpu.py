@@ -18,10 +18,8 @@ class Device:
 
     empty_cache = ipc_collect = set_device = reset_peak_memory_stats = nothing
     memory_allocated = memory_reserved = max_memory_allocated = max_memory_reserved = nothing
-    get_rng_state, set_rng_state = (
-        staticmethod(torch.get_rng_state),
-        staticmethod(torch.set_rng_state),
-    )
+    get_rng_state = staticmethod(torch.get_rng_state)
+    set_rng_state = staticmethod(torch.set_rng_state)
 
     def mem_get_info(self, *_):
         return 2**30, 2**30
@@ -34,7 +32,8 @@ class Device:
 
 
 class Platform(PlatformCUDA):  # inherits what verl asks of Ray
-    device_name, device_module = "cpu", Device()
+    device_name = "cpu"
+    device_module = Device()
     set_device = synchronize = empty_cache = set_allocator_settings = nothing
 
     def is_available(self):

@@ -10,7 +10,8 @@ from verl.workers.rollout.replica import RolloutReplica, TokenOutput
 
 class Server:
     def __init__(self, path, limit, seed):
-        self.generator, self.limit = Generator(path, seed), limit
+        self.generator = Generator(path, seed)
+        self.limit = limit
 
     def load(self, weights, step):
         wait_at_gate(self.generator.gates / f"update-{step}")

@@ -31,7 +31,9 @@ def test_openrlhf_holds_every_gpu(run):
 
 
 def test_the_bursts_equal_the_logged_steps(run):
-    status, log, counts = run.service.get("/v1/status"), run.program.log, count(run.read_samples())
+    status = run.service.get("/v1/status")
+    log = run.program.log
+    counts = count(run.read_samples())
     check_curve(status["runs"], log, "Global step ", "'rollout/reward_mean': ", counts)
     evaluated = dict.fromkeys(counts, N_VALIDATION)
     check_curve(status["evaluations"], log, "global_step ", "_pass1': ", evaluated)

@@ -37,7 +37,8 @@ def save_datasets(folder):
 
 def dump_completions(folder):
     """Dump the table that ms-swift writes for each entry of its log, and compare the two."""
-    tables, entries = read(folder / "out/completions.jsonl"), read(folder / "out/logging.jsonl")
+    tables = read(folder / "out/completions.jsonl")
+    entries = read(folder / "out/logging.jsonl")
     for table, entry in zip(tables, entries, strict=False):
         kind, metric = (
             ("validation", "eval_reward") if "eval_reward" in entry else ("train", "reward")

@@ -81,5 +81,6 @@ def test_the_log_names_the_substitute_and_its_cause(run):
 
 
 def test_the_service_sleeps_in_its_phases_and_takes_no_gpu(run, service):
-    assert (run.asleep, run.free_gpus) == ([True, run.takes_turns], 0)
+    assert run.asleep == [True, run.takes_turns]
+    assert run.free_gpus == 0
     assert not service.get("/is_sleeping")["is_sleeping"]

@@ -9,7 +9,8 @@ from support.serving import until
 from trainers.runs import PPO, Run
 from trainers.service import serving
 
-WAITING, RECOVERED = "which has returned no reward for", "Rewards arrive again"
+WAITING = "which has returned no reward for"
+RECOVERED = "Rewards arrive again"
 
 
 @pytest.fixture(scope="module")

@@ -31,7 +31,9 @@ class JobRun(Run):
 
     def __init__(self, folder, stack, line, env, config=MODEL, **policy):
         super().__init__(Service(folder, stack), "verl", **policy)
-        self.line, self.env, self.config = line, env, config
+        self.line = line
+        self.env = env
+        self.config = config
 
     def _start(self, words, steps, variables):
         line = self.line.replace("train.py", shlex.join(words[1:])).replace(
@@ -39,7 +41,8 @@ class JobRun(Run):
         )
         n_earlier = len(list(self.folder.glob("job-?")))
         job = Job(self.folder / f"job-{n_earlier}", self.config).launched(line, self.env)
-        self.steps, self.program = steps, self.service.stack.enter_context(job).program
+        self.steps = steps
+        self.program = self.service.stack.enter_context(job).program
         return self
 
 
@@ -54,7 +57,8 @@ def test_the_manuals_ppo_recipe(tmp_path, env):
 
 
 def test_submitted_beside_a_job_with_other_rewards(tmp_path, env):
-    port, dashboard = free_port(), free_port()
+    port = free_port()
+    dashboard = free_port()
     words = f"""start --block --head --port={port} --dashboard-port={dashboard} --num-cpus=32
         --num-gpus=1 --object-store-memory={2**28} --min-worker-port=0 --max-worker-port=0
         --dashboard-agent-listen-port={free_port()}""".split()

@@ -54,7 +54,8 @@ def score(row):
 
 @pytest.fixture(scope="module")
 def service(tmp_path_factory):
-    folder, base = tmp_path_factory.mktemp("kuberay"), KUBERAY / "raycluster-serve-config.yaml"
+    folder = tmp_path_factory.mktemp("kuberay")
+    base = KUBERAY / "raycluster-serve-config.yaml"
     # With `auto`, the replica reserves its logical GPU and computes on the CPU.
     with serving(folder, {"args.engine.device": "auto"}, nodes=list_nodes(), base=base) as service:
         yield service

@@ -34,7 +34,8 @@ POLICIES = {
     "vicuna": ["qwen2_5_base", "mistral"],
 }
 """LLaMA-Factory's `template`, and the policies' own templates, as TRL names them."""
-ASKED, SAID = user("What is 7 + 5?"), answer("7 + 5 = 12")
+ASKED = user("What is 7 + 5?")
+SAID = answer("7 + 5 = 12")
 CHATS = {
     "plain": [ASKED, SAID],
     "system": [system("Be brief."), ASKED, SAID],
