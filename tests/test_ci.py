@@ -94,7 +94,8 @@ def test_every_test_runs_in_one_stage(run_ci, tmp_path):
     shutil.copy(ROOT / "ops/test", tmp_path / "ops/test")
     (tmp_path / ".venv/bin/python").write_text("echo 2")  # the usable cores
     plain = f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {sys.executable} -m pytest -p xdist.plugin"
-    (runner := tmp_path / ".venv/bin/pytest").write_text(f'{plain} "$@" -n 0 -v')
+    runner = tmp_path / ".venv/bin/pytest"
+    runner.write_text(f'{plain} "$@" -n 0 -v')
     runner.chmod(0o755)
     kinds = ["quick", "core", "slow", "slow core", "slow smoke", "slow core smoke"]
     kinds += ["thorough", "slow thorough"]
@@ -104,7 +105,8 @@ def test_every_test_runs_in_one_stage(run_ci, tmp_path):
     )
     files = ["engine/test_a.py", "rlhf/test_b.py", "new/test_c.py", "test_tutorial.py"]
     for file in files:
-        (path := tmp_path / "tests" / file).parent.mkdir(parents=True, exist_ok=True)
+        path = tmp_path / "tests" / file
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(source)
     output = run_ci(["tests", "core", "service", "engine", "training"]).stdout
     passed = re.findall(r"(\S+::\S+) PASSED", output)

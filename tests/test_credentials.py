@@ -97,12 +97,15 @@ def test_a_service_writes_no_credential_anywhere(tmp_path):
     out = tmp_path / "out"
     out.mkdir()
     rows = [{"prompt": "Hi", "responses": ["Hello", response]} for response in ("Hey", "Echo")]
-    (data := tmp_path / "rows.jsonl").write_text(json.dumps(rows[0]))
+    data = tmp_path / "rows.jsonl"
+    data.write_text(json.dumps(rows[0]))
+
     with judge_server() as server:
         server.replies = [echo(server)]
         rewards = {"style": {"judge": make_settings(server.url)}}
         config = config_file(tmp_path, {"app.args": {"rewards": rewards}})
         arguments = ["serve", config, "--address=local", f"--port={port}", "--drain=1"]
+
         with started(arguments, env, out / "log") as service:
             commands = [
                 ["annotate", data, out / "run", "--app", "reward"],
@@ -117,10 +120,12 @@ def test_a_service_writes_no_credential_anywhere(tmp_path):
             ]
             folder = Path(re.search(r"The service's log is (\S+)", service.log)[1]).parent
             logs = [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
+
     assert [each.returncode for each in done[:3]] == [0] * 3, done
     assert "HTTP 422" in replies[0].text
     assert server.paths[-1].endswith(f"?key={PLANTED}%2B3")
     assert any(b"Importing application" in log for log in logs)
+
     files = [path.read_bytes() for path in out.rglob("*") if path.is_file()]
     assert PLANTED not in repr([done, [reply.text for reply in replies], files])
     assert not any(PLANTED.encode() in log for log in logs)

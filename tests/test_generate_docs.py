@@ -90,7 +90,8 @@ def test_check_names_a_stale_page_and_the_command_and_writes_nothing(generator, 
     generator["main"]([str(page)])
     fresh = page.read_text()
     generator["main"](["--check", str(page)])
-    page.write_text(stale := fresh.replace("import", "imported"))
+    stale = fresh.replace("import", "imported")
+    page.write_text(stale)
     with pytest.raises(SystemExit, match=r"page\.md.*run: python ops/generate_docs\.py"):
         generator["main"](["--check", str(page)])
     assert page.read_text() == stale
@@ -142,6 +143,7 @@ def test_google_style_sections_become_markdown(generator):
         ValueError: If it is empty.
     """
     function = griffe.Function("split", docstring=griffe.Docstring(docstring))
+
     assert generator["render_api"].__globals__["render_docstring"](function).split("\n\n") == [
         "Split off &lt;think> and `<answer>`.",
         "**Arguments:**",

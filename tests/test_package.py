@@ -152,7 +152,8 @@ def test_an_extra_that_a_message_names_exists_and_each_is_named():
 
 
 def helps(command):
-    yield command.get_help(context := click.Context(command))
+    context = click.Context(command)
+    yield command.get_help(context)
     for name in command.list_commands(context) if isinstance(command, click.Group) else ():
         yield from helps(command.get_command(context, name))
 

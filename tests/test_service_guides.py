@@ -53,14 +53,16 @@ def test_the_shipped_config_passes_the_check_and_has_the_documented_autoscaling(
 
 
 def test_the_config_with_simulated_gpus_passes_the_check(tmp_path):
-    (path := tmp_path / "config.yaml").write_text(block("reference/autoscaling.md", "fake_gpu"))
+    path = tmp_path / "config.yaml"
+    path.write_text(block("reference/autoscaling.md", "fake_gpu"))
     run(f"reward-cluster serve {path} --check")
 
 
 def test_the_readmes_rewards_pass_the_check_and_style_cannot_outweigh_correctness(tmp_path):
     config = block("../../README.md", "engine:")
     config += indent(block("rewards.md", "style: {judge:"), "  ")
-    (path := tmp_path / "config.yaml").write_text(config)
+    path = tmp_path / "config.yaml"
+    path.write_text(config)
     run(f"reward-cluster serve {path} --check")
     rewards = yaml.safe_load(config)["rewards"]
     quality = rewards["quality"]

@@ -56,7 +56,8 @@ def test_only_missing_hardware_skips_in_ci(tmp_path, ci, status, summary):
 )
 def test_ci_requires_the_datasets_only_beside_a_shared_folder(tmp_path, beside, status, summary):
     (tmp_path / beside).mkdir(parents=True)
-    (clone := tmp_path / "clone").mkdir()
+    clone = tmp_path / "clone"
+    clone.mkdir()
     for name in ("test_a.py", "test_b.py"):
         (clone / name).write_text("import pytest\ndef test(shared_data): pytest.skip('no file')")
     process = run_pytest(clone, "true")

@@ -122,6 +122,7 @@ def test_commands_reach_a_private_service_without_ray(without_ray):
     trainer = without_ray
     port = free_port()
     serve = [*SERVE, f"--port={port}", "--drain=1"]
+
     with started(serve, trainer.service_env, trainer.folder / "log"):
         trainer.check_commands()
         elsewhere = {"REWARD_CLUSTER_URL": f"localhost:{port}", "TMPDIR": str(trainer.folder)}
@@ -134,7 +135,8 @@ def test_commands_reach_a_private_service_without_ray(without_ray):
         assert other.returncode == 2
         assert other.stdout == ""
 
-        (pairs := trainer.folder / "pairs.jsonl").write_text(json.dumps(PAIR))
+        pairs = trainer.folder / "pairs.jsonl"
+        pairs.write_text(json.dumps(PAIR))
         code = "import ray; ray.__version__ = '2.48.0'; from cluster.cli import main; main()"
         evaluate = ["evaluate", "pairs", pairs, "--app=reward"]
         done = run(evaluate, trainer.service_env, program=[sys.executable, "-c", code])
@@ -147,7 +149,9 @@ def test_a_service_joins_a_trainers_ray_and_is_used_unless_another_is_named(tmp_
     port = free_port()
     ray = [trainer.python, "-c", "from ray.scripts.scripts import main; main()"]
     trainer.env["RAY_AUTH_MODE"] = "token"
-    trainer.env["RAY_ADDRESS"] = address = f"127.0.0.1:{(ray_port := free_port())}"
+    ray_port = free_port()
+    address = f"127.0.0.1:{ray_port}"
+    trainer.env["RAY_ADDRESS"] = address
     run(["get-auth-token", "--generate"], trainer.env, program=ray).check_returncode()
     start = f"start --head --block --port={ray_port} --include-dashboard=false --num-cpus=4"
     serve = [*SERVE, f"--address={address}", f"--port={port}", "--non-blocking"]

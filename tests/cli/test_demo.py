@@ -32,10 +32,25 @@ def test_the_expected_responses_of_the_packaged_chats_are_at_every_position():
 
 
 def test_errors_never_rank_best_and_only_prompts_with_an_expected_response_count(capsys):
-    low, high = (Score(reward, 7, 1, False, 0, 0, "m", "r1", "fast") for reward in (-1.5, -0.25))
+    low, high = (
+        Score(
+            reward=reward,
+            n_tokens=7,
+            n_bos=1,
+            truncated=False,
+            queue_s=0,
+            forward_s=0,
+            model="m",
+            revision="r1",
+            numerics="fast",
+        )
+        for reward in (-1.5, -0.25)
+    )
     groups = [demo.DemoGroup([{"content": "Hi"}], "abc", expected) for expected in (2, 0, None)]
     results = [[low, NotFinite("NaN"), high]] * 3
+
     Console(width=200).print(demo.build_reward_table(groups[:1], results[:1]))
+
     cells = re.findall(r"-\d\.\d+|not_finite|best", capsys.readouterr().out)
     assert cells == ["-1.500", "not_finite", "-0.250", "best", "best"]
     assert demo.summarize_results(results, 1.0).startswith("6 of 9 responses scored by m at r1")

@@ -108,7 +108,9 @@ def test_a_ray_error_is_reported_in_one_line():
 
 def test_an_application_reports_its_replicas_weights_and_unresponsive_processes(monkeypatch):
     monkeypatch.setattr(doctor, "app_checks", lambda *_: doctor.snapshot_checks(now))
-    queue = QueueState(12, 3456, 789, 1.0)
+    queue = QueueState(
+        queued_items=12, queued_tokens=3456, running_tokens=789, replica_tokens_per_s=1.0
+    )
     healthy = Deployment("Batcher", "HEALTHY", {"RUNNING": 1})
     now = Snapshot("reward", "RUNNING", "", 0.0, (healthy,), (INFO, INFO), queue)
     assert re.match(r"(ok .*\n){4}next: call connect\('reward'\)", run_doctor("reward"))

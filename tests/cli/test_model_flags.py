@@ -47,9 +47,8 @@ def test_a_host_that_other_machines_can_reach_needs_a_key(monkeypatch):
 def test_another_model_with_the_shipped_revision_is_reported(tmp_path):
     shipped = (Path(__file__).parents[2] / "serve_config.yaml").read_text()
     for model, n_warnings in (("sfairXC/FsfairX-LLaMA3-RM-v0.1", 0), ("org/rm", 1)):
-        (path := tmp_path / "serve.yaml").write_text(
-            shipped.replace("sfairXC/FsfairX-LLaMA3-RM-v0.1", model)
-        )
+        path = tmp_path / "serve.yaml"
+        path.write_text(shipped.replace("sfairXC/FsfairX-LLaMA3-RM-v0.1", model))
         done = CliRunner().invoke(main, f"serve {path} --check")
         assert done.stderr.count("revision is still a commit of") == n_warnings
 

@@ -36,7 +36,7 @@ async def test_disagreement_begins_with_the_exploit(tiny, monkeypatch, tmp_path,
     job = Watched(monkeypatch, tmp_path / "samples")
     rng = np.random.default_rng(0)
     for step in range(12):
-        n_marks = rng.integers(0, 8, 64) * (exploits and step >= FIRST_EXPLOIT)
+        n_marks = rng.integers(0, 8, size=64) * (exploits and step >= FIRST_EXPLOIT)
         texts = [" ".join(rng.choice(WORDS, 6)) + "!" * n for n in n_marks]
         chats = [(f"Question {i // 4}", text) for i, text in enumerate(texts)]
         honest = [each.reward for each in tiny.score(chats)]
@@ -80,8 +80,11 @@ def test_every_scored_format_keeps_its_rewards(tiny, tmp_path):
         {"prompt": "Q", "responses": ["A", "B"], "rewards": [None, 1], "reward_components": parts},
         {"prompt": "Q", "response": "never scored"},
     ]
-    (source := tmp_path / "in.jsonl").write_text("\n".join([*map(json.dumps, given), "{broken"]))
+    source = tmp_path / "in.jsonl"
+    source.write_text("\n".join([*map(json.dumps, given), "{broken"]))
+
     done, rows = rescore(source, tmp_path / "out.jsonl")
+
     del given[0]["other_errors"]
     assert rows[0].pop("other_group") == rows[1].pop("other_group")
     added = [
@@ -95,6 +98,7 @@ def test_every_scored_format_keeps_its_rewards(tiny, tmp_path):
     assert done.exit_code == 1
     assert rows[5]["text"] == "{broken"
     assert "50% of 2 pairs" in done.stdout
+
     assert "100% of 1 pairs" in rescore(source, tmp_path / "by.jsonl", "--by", "quality")[0].stdout
 
 
@@ -111,7 +115,8 @@ def test_every_table_that_score_writes_is_read(tiny, tmp_path, suffix):
     if suffix != "parquet":  # Its columns have one type.
         given.append({"prompt": "Q", "chosen": "A", "rejected": ["B", "C"]})
         given.append({"prompt": "Q", "response": ["A", "B"]})
-    with row_writer(source := tmp_path / f"scored.{suffix}") as out:
+    source = tmp_path / f"scored.{suffix}"
+    with row_writer(source) as out:
         scored = score_rows([Row(1, row) for row in given], tiny.score)
         out.writelines(to_json_line(row.value) for row in scored)
     done, rows = rescore(source, tmp_path / "out.jsonl")
@@ -123,7 +128,8 @@ def test_every_table_that_score_writes_is_read(tiny, tmp_path, suffix):
 
 
 def test_a_file_without_rewards_or_a_missing_model_is_an_error(tmp_path):
-    (source := tmp_path / "in.jsonl").write_text('{"prompt": "Q", "response": "A"}')
+    source = tmp_path / "in.jsonl"
+    source.write_text('{"prompt": "Q", "response": "A"}')
     done, rows = rescore(source, tmp_path / "out.jsonl")
     assert done.exit_code == 2
     assert rows == []

@@ -19,7 +19,8 @@ def check(tmp_path, monkeypatch):
     def run(rewards, *flags, **more):
         app = {"import_path": "cluster.serving.app:build", "args": {"rewards": rewards}, **more}
         schema = {"http_options": {"host": "127.0.0.1"}, "applications": [app]}
-        (config := tmp_path / "serve.yaml").write_text(json.dumps(schema))
+        config = tmp_path / "serve.yaml"
+        config.write_text(json.dumps(schema))
         return CliRunner().invoke(main, ["serve", str(config), "--check", *flags])
 
     return run

@@ -34,7 +34,8 @@ def test_a_wrong_command_line_is_explained(line, message):
     ],
 )
 def test_a_config_needs_only_the_arguments(tmp_path, text, status, message):
-    (file := tmp_path / "rewards.yaml").write_text(text)
+    file = tmp_path / "rewards.yaml"
+    file.write_text(text)
     result = CliRunner().invoke(main, ["serve", str(file), "--check"])
     assert result.exit_code == status
     assert message in result.output

@@ -120,7 +120,8 @@ def test_a_ray_version_mismatch_names_the_versions_and_the_http_url(service, env
 
 @pytest.mark.core
 def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, env, tmp_path):
-    (readme := tmp_path / "readme.py").write_text(code_block("README.md", "= connect()"))
+    readme = tmp_path / "readme.py"
+    readme.write_text(code_block("README.md", "= connect()"))
     text = python("-c", RUN_SCRIPTS, readme, ROOT / "ops/examples/async_trainer.py", env=env)
     # This one starts a Ray of its own, and finds the service on its machine.
     text += python(ROOT / "ops/examples/ppo_trainer.py", env=env | {"RAY_ADDRESS": "local"})
@@ -158,7 +159,8 @@ def test_prometheus_finds_the_metrics_at_their_port_with_rays_token(service, env
 
 def test_other_commands_find_the_service_and_list_it_for_a_wrong_app(service, env, tmp_path):
     assert status(env)["models"][0]["model"] == "tiny"
-    (rows := tmp_path / "in.jsonl").write_text('{"prompt": "Hi", "responses": ["Yes"]}')
+    rows = tmp_path / "in.jsonl"
+    rows.write_text('{"prompt": "Hi", "responses": ["Yes"]}')
     output = run_for_error(["annotate", rows, tmp_path / "out.jsonl", "--app=rewards"], env)
     assert re.search(r"no application 'rewards' .* which serves reward;", output)
 
@@ -192,7 +194,8 @@ def test_a_second_terminal_learns_where_an_error_is_and_how_to_stop(lone_env, tm
 
 
 def test_a_failure_to_start_ray_is_reported_in_one_line(env, tmp_path):
-    (file := tmp_path / "file").touch()
+    file = tmp_path / "file"
+    file.touch()
     output = run_for_error(
         ["serve", "--local", f"--port={free_port()}"], env | {"RAY_TMPDIR": str(file)}
     )

@@ -31,20 +31,39 @@ UNRESPONSIVE = status.Deployment("Batcher", "HEALTHY", {"RUNNING": 1}, silent=1)
 
 def snapshot(at, batches):
     errors = Counter(too_long=batches)
-    rewards = Shape(2, 2.0, 1.0, {0.01: 1.0, 0.99: 3.0})
+    rewards = Shape(n=2, mean=2.0, std=1.0, quantiles={0.01: 1.0, 0.99: 3.0})
     work = {"items": 2 * batches, "tokens": 200 * batches, "saved_tokens": 50 * batches}
     totals = Totals(batches, forward_s=batches / 2, errors=errors, rewards=rewards, **work)
     cache = PromptCacheStats(
         hits=7, misses=3, hit_tokens=9, prompts=3, bytes=2**20, max_bytes=2**23
     )
-    queue = QueueState(12, 3456, 789, 1000.0)
+    queue = QueueState(
+        queued_items=12, queued_tokens=3456, running_tokens=789, replica_tokens_per_s=1000.0
+    )
     return status.Snapshot("reward", "RUNNING", "", at, (REPLICAS,), (MODEL,), queue, totals, cache)
 
 
 BEFORE = snapshot(10.0, 4)
 NOW = snapshot(12.0, 10)
-JOBS = {"[ppo]": JobSummary(620, 310, 20, 240, 5000, 400), "": JobSummary(None, None, 0, 1, 2, 3)}
-SCALED = replace(NOW, autoscaling=AutoscalingSummary(5, "job [ppo] is due", 61, 5002, 403, JOBS))
+JOBS = {
+    "[ppo]": JobSummary(
+        period_s=620,
+        next_burst_s=310,
+        last_waited_s=20,
+        waited_s=240,
+        gpu_s_held=5000,
+        gpu_s_used=400,
+    ),
+    "": JobSummary(
+        period_s=None, next_burst_s=None, last_waited_s=0, waited_s=1, gpu_s_held=2, gpu_s_used=3
+    ),
+}
+SCALED = replace(
+    NOW,
+    autoscaling=AutoscalingSummary(
+        target=5, reason="job [ppo] is due", start_s=61, gpu_s_held=5002, gpu_s_used=403, jobs=JOBS
+    ),
+)
 NO_RESPONSE = status.Snapshot("reward", "DEPLOYING", "one moment", 11.0)
 HEALTH = report(Moments.from_columns({"reward": [0.0, 1.0]}))
 UNNAMED = {"attempt": "f6f5fad9125e", "unit": "burst"}
@@ -135,7 +154,9 @@ def test_a_healthy_service_with_three_jobs_fits_a_terminal(run_status):
         evaluations=active[:1],
         has_samples={f"rule{i}": i == 9 for i in range(10)},
     )
+
     output = run_status(BEFORE, now, columns=80).output
+
     assert len(output.splitlines()) < 24, output
     parts = ["RM-v0.1 94fad49f ", "rule9 samples are waiting", "4 other jobs have ended"]
     parts += ["qwen3-8b-grpo step 20 0.500 ± 0.500 0 of 16,384 20.5 s 30 s ago"]
@@ -169,8 +190,20 @@ def test_jobs_that_an_outage_blocks_stay_active(run_status, outage):
 def test_a_hosted_judge_with_all_its_work_dispatched_has_samples(run_status):
     replies = [{"the model": (7.0, "samples")}, {"the model": (math.inf, "")}, None]
     stages = status._name_by_reward(replies, ["rubric"])
-    usage = {"qwen": AppUsage(1, 1, 1, 0, (), (), (), ("rubric",))}
+    usage = {
+        "qwen": AppUsage(
+            replicas=1,
+            items=1,
+            tokens=1,
+            queued_tokens=0,
+            times=(),
+            gpu_s_used=(),
+            gpu_s_held=(),
+            rewards=("rubric",),
+        )
+    }
     now = replace(NOW, usage=usage, has_samples=status._find_waiting_samples(stages))
+
     assert find_missing(run_status(BEFORE, now).output, ["rubric samples are waiting"]) == []
 
 
@@ -197,15 +230,39 @@ def test_one_jobs_details_are_a_flag_away(run_status):
 
 def test_a_job_has_one_label_and_a_label_one_value(run_status):
     reason = "61 s of work from unnamed callers is expected in 80 s, and a replica starts in 64 s"
-    jobs = {"": JobSummary(227, 199, 0, 37, 2439, 303), DOCTOR_JOB: JOBS[""]}
+    jobs = {
+        "": JobSummary(
+            period_s=227,
+            next_burst_s=199,
+            last_waited_s=0,
+            waited_s=37,
+            gpu_s_held=2439,
+            gpu_s_used=303,
+        ),
+        DOCTOR_JOB: JOBS[""],
+    }
     now = replace(
         NOW,
         runs=(make_run("", **UNNAMED),),
         jobs={"": {1: HEALTH}},
-        autoscaling=AutoscalingSummary(3, reason, 65, 2511, 303, jobs),
-        usage={"reward": AppUsage(3, 1, 1, 0, (0.0,), (303.0,), (2141.0,))},
+        autoscaling=AutoscalingSummary(
+            target=3, reason=reason, start_s=65, gpu_s_held=2511, gpu_s_used=303, jobs=jobs
+        ),
+        usage={
+            "reward": AppUsage(
+                replicas=3,
+                items=1,
+                tokens=1,
+                queued_tokens=0,
+                times=(0.0,),
+                gpu_s_used=(303.0,),
+                gpu_s_held=(2141.0,),
+            )
+        },
     )
+
     output = run_status(BEFORE, now, "--all").output
+
     assert not re.search("unnamed|doctor|expected in", output), output
     assert output.count("f6f5fad9125e") == 4
     assert output.count("held") == 1
@@ -282,5 +339,8 @@ def test_throughput_is_unknown_if_the_totals_are_not_comparable(run_status, befo
 
 @pytest.mark.parametrize("batches", [0, 1])
 def test_the_last_batch_is_shown_only_once_there_is_one(run_status, batches):
-    idle = replace(snapshot(12.0, batches), queue=QueueState(0, 0, 0, 0.0))
+    empty_queue = QueueState(
+        queued_items=0, queued_tokens=0, running_tokens=0, replica_tokens_per_s=0.0
+    )
+    idle = replace(snapshot(12.0, batches), queue=empty_queue)
     assert ("last batch sent" in run_status(BEFORE, idle, "--all").output) == bool(batches)

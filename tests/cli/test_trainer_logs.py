@@ -63,7 +63,8 @@ def test_rescore_compares_with_the_runs_reward_at_each_step(tiny, tmp_path, name
     seen = read_seen(name)
     if is_exported:
         table = pd.DataFrame(read_values(source)).rename(columns=str.title)
-        table.to_csv(source := tmp_path / "log.csv")
+        source = tmp_path / "log.csv"
+        table.to_csv(source)
     opinion = rescore_file(str(source), out, CONFIG)
     rows = read_values(out)
     assert [row["reward"] for row in rows] == [sum(each["rewards"]) for each in seen]
@@ -121,7 +122,8 @@ def write_extras(path, extras):
     ],
 )
 def test_extra_columns_are_not_rewards(tmp_path, name, extras):
-    rescore_file(write_extras(tmp_path / name, extras), out := tmp_path / "out.jsonl", CONFIG)
+    out = tmp_path / "out.jsonl"
+    rescore_file(write_extras(tmp_path / name, extras), out, CONFIG)
     assert [row["reward"] for row in read_values(out)] == [0, 1, 0, 1]
 
 
@@ -131,7 +133,8 @@ def test_a_reward_that_was_taken_for_other_data_is_found_by_the_advantages(tmp_p
         | {"advantage": 0.5 - i}
         for i in range(2)
     ]
-    pd.DataFrame(rows).to_parquet(log := tmp_path / "log.parquet")
+    log = tmp_path / "log.parquet"
+    pd.DataFrame(rows).to_parquet(log)
     with pytest.raises(InvalidInput, match="was not the sum of `style`"):
         rescore_file(str(log), tmp_path / "out.jsonl", CONFIG)
 
@@ -139,8 +142,9 @@ def test_a_reward_that_was_taken_for_other_data_is_found_by_the_advantages(tmp_p
 @pytest.mark.parametrize("name", ["log.parquet", "log.csv"])
 def test_a_column_that_depends_only_on_the_prompt_needs_by(tmp_path, name):
     source = write_extras(tmp_path / name, {"gold": [42.0, 42.0, 7.0, 7.0]})
+    out = tmp_path / "out.jsonl"
     with pytest.raises(InvalidInput, match=r"`gold` is constant in every group.*--by"):
-        rescore_file(source, out := tmp_path / "out.jsonl", CONFIG)
+        rescore_file(source, out, CONFIG)
     assert not out.exists()
     assert rescore_file(source, out, CONFIG, by="accuracy").n_rows == 4
 

@@ -99,6 +99,7 @@ async def test_the_calls_of_a_slower_reward_do_not_hide_that_nothing_fits():
             await waiting
 
     await run_step()
+
     with pytest.raises(TooLong, match="no substitute is used"):
         await run_step()
 

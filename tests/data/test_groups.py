@@ -77,10 +77,14 @@ def test_the_rejects_file_has_the_invalid_rows_of_the_last_completed_run(tmp_pat
     kept = tmp_path / "rejects"
     good = annotated([1])
     bad = annotated([1, math.inf]) | {"id": "x"}
+
     assert select(good) == []
     assert kept.exists() is False
+
     summary = select(good, "", bad, *["{oops"] * 25)
     assert summary[20:] == ["... and 6 more invalid rows", f"invalid rows were written to {kept}"]
+
+    # A run that fails leaves the rejects of the run before it.
     with pytest.raises(InvalidInput):
         select("{oops")
     first, second, *_ = read_lines(kept)
@@ -88,6 +92,7 @@ def test_the_rejects_file_has_the_invalid_rows_of_the_last_completed_run(tmp_pat
     assert first == bad
     assert second["error"]["line"] == 4
     assert second["text"] == "{oops"
+
     assert select(good) == []
     assert kept.read_text() == ""
 

@@ -19,7 +19,8 @@ def small_limit(monkeypatch):
 
 
 def save(image, kind, **options):
-    image.save(file := io.BytesIO(), kind, **options)
+    file = io.BytesIO()
+    image.save(file, kind, **options)
     return file.getvalue()
 
 

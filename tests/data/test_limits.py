@@ -116,7 +116,8 @@ def test_converting_calls_and_reasoning_leaves_the_input_unchanged():
 
 def test_a_deep_row_is_reported_and_the_others_are_read(tmp_path):
     rows = [{"messages": GOOD}, {"messages": GOOD, "x": nest(600)}, {"messages": GOOD}]
-    (array := tmp_path / "rows.json").write_text(json.dumps(rows))
+    array = tmp_path / "rows.json"
+    array.write_text(json.dumps(rows))
     for path in (write_lines(tmp_path / "rows.jsonl", rows), array):
         read = list(read_rows(path))
         assert [type(row) for row in read] == [Row, BrokenRow, Row]

@@ -79,14 +79,18 @@ def test_a_row_in_the_format_of_the_responses_api():
     request = {"instructions": "Be brief.", "input": ITEMS[:1], "tools": [tool]}
     row = {"responses_create_params": request, "response": {"output": ITEMS[1:]}, "question": "?"}
     nested = {"type": "function", "function": {"name": "look_up", "parameters": {}}}
+
     [chat] = ask_of(row).conversations
     assert Reader(None)(chat) == ChatWithTools([system("Be brief."), *EPISODE], [nested])
     assert Reader(None)(parse_prompt(row)) == [system("Be brief."), ASKED]
+
     with pytest.raises(InvalidInput, match=r"`response\.output` has no items"):
         ask_of(row | {"response": {"output": []}})
+
     request["input"] = [user([text("input_text", "What is this?"), {"type": "input_image"}])]
     read = Reader(None)(*ask_of(row).conversations).messages[1]
     assert read == user("What is this?") | {"images": [{"type": "input_image"}]}
+
     request["input"] = [user([text("input_text", "What is this?"), {"type": "input_file"}])]
     with pytest.raises(InvalidInput, match="not of type 'input_file'"):
         Reader(None)(*ask_of(row).conversations)

@@ -16,4 +16,4 @@ def test_the_extra_makes_the_engine_select_version_4(tmp_path, monkeypatch):
     engine = load_engine(save_sparse_checkpoint(tmp_path, num_hidden_layers=2), device="cuda")
     assert engine.info.fallbacks == ()
     assert "varlen (FA4)" in engine.info.execution_plan
-    rewards(engine, [*group(4, 9000, 500), *unrelated(1, 700)])
+    rewards(engine, [*group(n=4, prompt=9000, response=500), *unrelated(1, 700)])

@@ -37,9 +37,15 @@ def test_figure_llama_3_1_scores_its_longest_chats_within_23_gib(tmp_path):
     advice = describe_max_tokens_saving(config)
     print(f"\nLlama-3.1-8B: limit {config.max_memory_gib} GiB. {advice}")
     assert list_fallbacks(engine.info) == []
-    for chats in (unrelated(*[512] * 32), unrelated(131_072), group(4, 130_000, 1000)):
+
+    for chats in (
+        unrelated(*[512] * 32),
+        unrelated(131_072),
+        group(n=4, prompt=130_000, response=1000),
+    ):
         rewards(engine, chats)
     assert get_variable("peak_bytes").value / GIB <= config.max_memory_gib <= 23
+
     saved = config.max_memory_gib - estimate_footprint_gib(replace(config, max_tokens=16_384))
     assert f"`--max-tokens 16384` saves {saved:.1f} GiB" in advice
     assert describe_max_tokens_saving(replace(config, max_memory_gib=30)) == ""

@@ -51,8 +51,14 @@ def test_figure_loading_keeps_no_spare_memory_and_full_batches_fit(llama_8b):
     assert engine.info.execution_plan == PLAN
     assert list_fallbacks(engine.info) == []
     assert spare <= 2
+
     before = count_failed_allocations()
-    for chats in (FULL_BATCH, group(8, 300, 2000), unrelated(8192, 8192), group(400, 3900, 30)):
+    for chats in (
+        FULL_BATCH,
+        group(n=8, prompt=300, response=2000),
+        unrelated(8192, 8192),
+        group(n=400, prompt=3900, response=30),
+    ):
         rewards(engine, chats)
     assert count_failed_allocations() == before
     assert engine.prompt_stats.max_bytes == cache

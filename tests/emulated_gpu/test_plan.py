@@ -43,7 +43,8 @@ def test_a_broken_flash_attention_package_falls_back_to_version_2(tmp_path, monk
         raise TypeError("changed")
 
     for name in ("flash_attn", "flash_attn.cute", "flash_attn.cute.interface"):
-        monkeypatch.setitem(sys.modules, name, package := ModuleType(name))
+        package = ModuleType(name)
+        monkeypatch.setitem(sys.modules, name, package)
     package._flash_attn_fwd = package._flash_attn_bwd = fail
     flash_versions.activate_newest.cache_clear()
     info = load_engine(save_sparse_checkpoint(tmp_path, num_hidden_layers=2), device="cuda").info

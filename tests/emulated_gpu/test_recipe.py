@@ -76,10 +76,12 @@ def test_figure_the_verl_recipe_leaves_10_gib_beside_an_8b_reward_model(mesh, tm
     policy = RECIPE["actor_rollout_ref"]
     actor = Learner(transformers.LlamaForCausalLM, mesh, policy["actor"], "fsdp_config")
     critic = Learner(transformers.LlamaForTokenClassification, mesh, RECIPE["critic"], "fsdp")
+
     torch.cuda.reset_peak_memory_stats()
     critic.update()
     actor.update()
     torch.cuda.empty_cache()
+
     peak = torch.cuda.max_memory_allocated() / GIB
     kept = torch.cuda.memory_reserved() / GIB
     vllm = policy["rollout"]["gpu_memory_utilization"] * torch.cuda.mem_get_info()[1] / GIB
@@ -87,6 +89,7 @@ def test_figure_the_verl_recipe_leaves_10_gib_beside_an_8b_reward_model(mesh, tm
         f"\nverl's recipe: an update takes {peak:.1f} GiB and leaves {left - peak:.1f}; generation "
         f"takes {kept:.1f} + {vllm:.1f} and leaves {left - kept - vllm:.1f}"
     )
+
     assert left - peak >= SPARE_GIB
     assert left - kept - vllm >= SPARE_GIB
 

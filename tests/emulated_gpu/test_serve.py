@@ -22,7 +22,8 @@ def test_serve_run_scores_with_the_shipped_config(llama_8b, lone_env, tmp_path):
     config["http_options"]["port"] = port
     replica, _ = config["applications"][0]["deployments"]
     replica["user_config"] = {"model": llama_8b}
-    (path := tmp_path / "serve.yaml").write_text(yaml.safe_dump(config))
+    path = tmp_path / "serve.yaml"
+    path.write_text(yaml.safe_dump(config))
     # Ray counts GPUs through NVML, which is not emulated.
     env = lone_env | {"RAY_OVERRIDE_RESOURCES": '{"GPU": 1}'}
     with (

@@ -63,12 +63,15 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
         return info.load_error
 
     await check(llama_8b, BATCHES)
+
     await replica.reconfigure({"model": second})
     assert await check(second, BATCHES[:1]) is None
+
     for n_layers, cause in ((48, "its weights"), (40, "its load-time checks")):
         larger = save_sparse_checkpoint(tmp_path / str(n_layers), num_hidden_layers=n_layers)
         await replica.reconfigure({"model": larger})
         assert f"no room for {cause}. Raise" in await check(second, BATCHES[:1])
+
     peak = get_variable("peak_bytes").value / GIB
     cache = (await replica.prompt_cache()).max_bytes
     print(f"\nlimit {limit}, ready {ready:.2f}, peak {peak:.2f}, cache {cache / GIB:.2f} GiB")
@@ -82,13 +85,16 @@ def test_figure_a_small_model_keeps_its_footprint_through_its_longest_chat_and_s
     engine = load_engine(model, device="cuda", max_memory_gib=limit)
     ready = used_gib()
     print(f"\nQwen3-0.6B: limit {limit}, ready {ready:.2f} GiB")
+
     rewards(engine, unrelated(40_960))
     assert used_gib() == pytest.approx(ready, abs=0.07)
+
     engine.sleep()
     leave_free(2)
     with pytest.raises(ModelRefused, match=r"only 2\.0 GiB .* Start the service before"):
         engine.wake()
     assert torch.cuda.memory_reserved() == 0
+
     leave_free(limit)
     engine.wake()
     assert used_gib() == pytest.approx(ready, abs=0.07)
@@ -231,19 +237,23 @@ async def test_a_replica_that_restarts_asleep_takes_nothing_and_reports_a_full_g
     tmp_path, monkeypatch
 ):
     model = save_sparse_checkpoint(tmp_path, **QWEN3_06B | {"num_hidden_layers": 2})
-    monkeypatch.setattr(ReplicaCoordinator, "read_sleep", requested := Mock(return_value=Sleep(1)))
+    requested = Mock(return_value=Sleep(1))
+    monkeypatch.setattr(ReplicaCoordinator, "read_sleep", requested)
     earlier_limit = Mock(get=lambda: 4.0)
     monkeypatch.setattr(
         f"{SharedGpuFactory.__module__}._find_limit_record", lambda _: earlier_limit
     )
+
     replica = Replica(EngineConfig(**FSFAIRX), SharedGpuFactory(), 600)
     await replica.reconfigure({"model": model})
     assert torch.cuda.memory_reserved() == 0
+
     requested.return_value = Sleep()
     leave_free(2)
     assert (
         "hold 4 GiB of its GPU (max_memory_gib), but only 2.0" in (await replica.follow()).problem
     )
+
     leave_free(4)
     assert (await replica.follow()).level == 0
 

@@ -79,16 +79,21 @@ def test_values_in_a_shared_copy_follow_updates_but_not_files(model, new_file, t
     engines = [load_engine(model, **SETTINGS) for _ in range(2)]
     for engine in engines:
         engine.sleep_registry = tmp_path / "registry"
+
     old = rewards(engines[0], CHATS)
     assert take_turn() == ([old, old], 1)
+
     (model / new_file.name).write_bytes(new_file.read_bytes())
     assert take_turn() == ([old, old], 1)
+
     shutil.rmtree(model)
     new = update(engines[0])
     assert new != old
     assert take_turn() == ([new, old], 2)
+
     update(engines[1])
     assert take_turn() == ([new, new], 1)
+
     for engine in engines:
         engine.sleep(keep=False)
     assert not list_copies()
@@ -148,13 +153,16 @@ async def test_values_that_are_overwritten_while_a_reload_waits_never_score(
     written_meanwhile = []
     replica = await start(model, load)
     old = await score(replica)
+
     monkeypatch.setattr("cluster.engine.host_memory.read_free_host_bytes", lambda _: 0)
     await set_sleep(replica, 1)
     asleep_bytes = torch.cuda.memory_reserved()
+
     written_meanwhile.append(new_file)
     state = await set_sleep(replica, 0)
     assert f"{model} have changed" in str(state)
     assert torch.cuda.memory_reserved() <= asleep_bytes
+
     shutil.copy(Path(random_checkpoint, new_file.name), model)
     await set_sleep(replica, 0)
     assert await score(replica) == old

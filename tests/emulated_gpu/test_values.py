@@ -62,15 +62,18 @@ def test_the_float32_checks_find_a_fault_of_1_percent_without_copying_weights(
     monkeypatch.setattr("cluster.engine.model.merged_linear.UPCAST_VALUES", 3000)
     model = PackedRewardModel.load(EngineConfig(model=str(random_checkpoint), device="cuda"))
     before = {name: (x.data_ptr(), x.cpu()) for name, x in model.module.state_dict().items()}
+
     assert are_fused_layers_accurate(model)
     assert check_packing(model, 2048) is None
     for name, x in model.module.state_dict().items():
         assert x.data_ptr() == before[name][0]
         assert torch.equal(x.cpu(), before[name][1])
+
     run_mlp = LlamaLayers._run_mlp
     pooled = PackedRewardModel.compute_pooled
     monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: 1.01 * run_mlp(*args))
     assert not are_fused_layers_accurate(model)
+
     monkeypatch.setattr(PackedRewardModel, "compute_pooled", lambda *args: 1.01 * pooled(*args))
     assert "hidden states differ" in check_packing(model, 2048)
 

@@ -29,7 +29,7 @@ LAYERS = {
     "softcap": LayerAttention(0.2, softcap=2.0),
     "sinks": LayerAttention(0.2, sinks_H=SINKS),
     "alibi": LayerAttention(0.2, alibi_slopes_H=SLOPES),
-    "all": LayerAttention(0.2, 7, 2.0, SINKS, SLOPES),
+    "all": LayerAttention(0.2, window=7, softcap=2.0, sinks_H=SINKS, alibi_slopes_H=SLOPES),
 }
 HEADS = ((4, 2, 32), (4, 4, 64), (4, 1, 24), (7, 1, 32), (6, 2, 128), (2, 1, 256))
 """Tuples of query heads, key/value heads and head size. `SINKS` and `SLOPES` need four heads."""
@@ -132,7 +132,13 @@ def test_gradients_match_the_reference(name, bound, options, mix):
 @pytest.mark.parametrize("options", ["plain", "window", "long window", "softcap", "all"])
 @for_mixes(6)
 @example(mix=unrelated(1, 15, 31, 32, 33, 127, 128, 129, 326))  # Lengths at the block boundaries.
-@example(mix=[*group(3, 131, 170), *group(2, 33, 300), *group(2, 255, 3)])
+@example(
+    mix=[
+        *group(n=3, prompt=131, response=170),
+        *group(n=2, prompt=33, response=300),
+        *group(n=2, prompt=255, response=3),
+    ]
+)
 def test_an_output_depends_neither_on_the_batch_nor_on_where_the_sequence_is_split(
     backend, options, mix
 ):
@@ -188,7 +194,7 @@ def test_the_float32_kernel_works_with_each_vector_width(monkeypatch, features):
     monkeypatch.setattr(tiled, "_load_kernel", cache(tiled._load_kernel.__wrapped__))
     monkeypatch.setattr(tiled, "FLOAT32_FEATURES", [features])
     assert tiled.is_available(torch.float32)
-    chats = group(3, 131, 70)
+    chats = group(n=3, prompt=131, response=70)
     together, alone = (Attention("tiled, float32", part) for part in (chats, chats[:1]))
     together.assert_matches_reference()
     assert torch.equal(together.compute()[together.batch.last_token_N[0]], alone.compute()[-1])
@@ -218,7 +224,7 @@ def test_a_layers_attention_options_reach_the_backend():
     }
     options = capture_layer_options(**arguments)
     assert options.sinks_H is SINKS
-    assert replace(options, sinks_H=None) == LayerAttention(0.3, 4, 50.0, layer=3)
+    assert replace(options, sinks_H=None) == LayerAttention(0.3, window=4, softcap=50.0, layer=3)
     assert capture_layer_options(use_cache=False, indices=None) == LayerAttention(0.5, layer=3)
 
 

@@ -86,17 +86,21 @@ def test_pairs_and_texts_match_the_pipeline_in_any_batch(tmp_path, family, field
     folder = save_encoder(tmp_path, family, **fields)
     inputs = [*PAIRS, "a plain text"]
     expected = pipeline_scores(folder, inputs)
+
     assert np.std(expected) > 0.01
     assert scores(folder, inputs, numerics="reference", device="cpu") == expected
     assert scores(folder, inputs, numerics="fast") == pytest.approx(expected, abs=1e-4)
+
     engine = load_engine(folder)
     if engine.info.device == "cpu":
         is_packed = family in ("Bert", "DistilBert", "Roberta", "XLMRoberta")
         assert engine.info.forward == ("packed" if is_packed else "padded")
+
     encodings = engine.encoder.encode_all(inputs)
     together = rewards(engine, encodings)
     assert together == pytest.approx(expected, abs=1e-4)
     assert together == alone(engine, encodings) == rewards(engine, encodings[::-1])[::-1]
+
     longest = " a" * (engine.info.max_tokens - 2)
     fits, too_long = OfflineScorer(engine).score([longest, longest + " a"])
     assert fits.n_tokens == engine.info.max_tokens

@@ -69,6 +69,7 @@ def test_out_of_memory_frees_the_prefix_cache_and_splits_the_batch(engine, monke
 
     monkeypatch.setattr(engine, "compute_rewards", small_memory)
     results = engine.score(chats)
+
     error = results.pop(2)
     assert type(error) is ScoringFailed
     assert error.item == 2

@@ -201,9 +201,11 @@ def test_soft_capping_uses_flash_attn_or_is_reported(
     monkeypatch.setattr(softcap, "_import_kernel", softcap._import_kernel.__wrapped__)
     monkeypatch.setattr(varlen, "CASCADE_DEPTH", 64)
     folder = save_random(tmp_path, "Gemma2Config", {})
+
     engine = load_engine(folder, numerics="fast", **VARLEN)
     assert f"{backend} " in engine.info.execution_plan
     assert [fallback in text for text in engine.info.fallbacks] == [True] * bool(fallback)
+
     plain = load_engine(folder, numerics="reference", dtype="float32")
     assert rewards(engine, CHATS) == pytest.approx(rewards(plain, CHATS), abs=BF16_BOUND)
 

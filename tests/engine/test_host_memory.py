@@ -71,11 +71,15 @@ def test_eight_processes_share_one_copy_which_outlives_its_maker(tmp_path):
     context = multiprocessing.get_context("fork")
     receiver, sender = context.Pipe()
     holders = []
+
     try:
         [first] = set.union(*start(8))
         assert start(1) == [{first}] * 9
+
         kill(8)
         assert start(1) == [{first}] * 2
+
+        # The copy ends with its last holder.
         kill(2)
         [[later]] = start(1)
         assert later != first

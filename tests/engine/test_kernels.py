@@ -174,17 +174,20 @@ def test_quantize_rows(case):
 def test_the_native_matmul_is_accurate_at_any_row_and_thread_count(dtype, stored, depth, columns):
     if dtype is BFLOAT16 and not has_features(cpu.INSTRUCTION_SETS[0]):
         pytest.skip("this CPU lacks AVX512-BF16")
+
     generator = torch.Generator().manual_seed(0)
     matmul = cpu.NativeKernels(dtype).matmul
     x, bias = (
         torch.randn(shape, generator=generator).to(dtype) for shape in ((401, depth), (columns,))
     )
     weight = (torch.randn(depth, columns, generator=generator) / depth**0.5).to(stored).t()
+
     for added in (None, bias):
         whole = matmul(x, weight, added)
         exact = x.double() @ weight.double().t() + (0 if added is None else added.double())
         torch.testing.assert_close(whole, exact.to(dtype), atol=2e-5, rtol=torch.finfo(dtype).eps)
     assert torch.equal(matmul(x, weight.to(dtype), bias), whole)
+
     for threads, rows in (
         (1, slice(None)),
         (3, slice(2, None)),

@@ -243,8 +243,13 @@ def test_a_batch_beyond_the_largest_bucket_shares_prefixes_and_is_invariant(
 ):
     skip_if_blas_rounds_by_row_position()
     engine = load(head_dtype="float32", prompt_cache_mib=0, **settings)
-    chats = [Encoding(ids) for e in group(3, 300, 20) for ids in (e.input_ids, e.input_ids[:100])]
+    chats = [
+        Encoding(ids)
+        for e in group(n=3, prompt=300, response=20)
+        for ids in (e.input_ids, e.input_ids[:100])
+    ]
     expected = alone(engine, chats)
+
     sizes = []
     monkeypatch.setattr(engine.model, "row_sizes", (64, 128))
     fused = engine.model.fused_layers
@@ -255,10 +260,12 @@ def test_a_batch_beyond_the_largest_bucket_shares_prefixes_and_is_invariant(
     ):
         counted = partial(lambda run, x: sizes.append(x.shape[-2]) or run(x), layer.forward)
         monkeypatch.setattr(layer, "forward", counted)
+
     assert rewards(engine, chats) == expected
     assert set(sizes) <= {64, 128}
+
     with forwards(engine) as batches:
-        rewards(engine, group(3, 300, 20))
+        rewards(engine, group(n=3, prompt=300, response=20))
     assert [batch.n_unique_tokens for batch in batches] == [360]
 
 

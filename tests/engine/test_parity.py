@@ -71,9 +71,11 @@ def test_an_engine_that_drops_the_bos_fails_and_is_not_served(config, monkeypatc
 
     monkeypatch.setattr(OfflineScorer, "encode", encode_without_bos)
     result = verify(config)
+
     assert not result.passed
     assert not any(row.same_ids for row in result.rows)
     assert result.max_difference > 0.0
+
     with pytest.raises(ModelRefused, match="differ from the plain Transformers pipeline"):
         load(config)
 
@@ -143,6 +145,7 @@ def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(
     template = "{% for m in messages %}{{ bos_token + m.content }}<|eot_id|>{% endfor %}"
     config = replace(config, chat_template=template, max_tokens=64)
     assert "FsfairX" not in " ".join(verify(config).recipes)
+
     config = replace(config, model=str(shutil.copytree(locate(config.model), tmp_path / "FsfairX")))
     default = verify(config)
     stripped = verify(replace(config, bos="strip"))
@@ -151,6 +154,7 @@ def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(
     assert "tokenize=True" in default.recipes[0]
     assert "--bos strip" in default.recipes[1]
     assert "--bos template" in stripped.recipes[1]
+
     wrong = InputFormat(bos="strip")
     monkeypatch.setattr("cluster.engine.encoding.encoder.resolve_input_format", lambda _: wrong)
     assert not verify(config).passed
@@ -182,9 +186,8 @@ def test_a_known_model_is_compared_with_its_published_scores(
 ):
     texts = ["What is 7 + 5?", "7 + 5\n= 12", "13"]
     lines = zip(("prompt", "response1", "response2"), [*texts[:2], texts[2] + edit], strict=True)
-    (card := tmp_path / "README.md").write_text(
-        "\n".join(f"{k} = {json.dumps(v)}" for k, v in lines)
-    )
+    card = tmp_path / "README.md"
+    card.write_text("\n".join(f"{k} = {json.dumps(v)}" for k, v in lines))
     scorer = OfflineScorer.load(config)
     rewards = tuple(one.reward + shift for one in scorer.score([(texts[0], r) for r in texts[1:]]))
     digest = hashlib.sha256("\0".join(texts).encode()).hexdigest()[:16]

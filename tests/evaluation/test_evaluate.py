@@ -36,8 +36,18 @@ def model(name="fake", reward=first_number, errors=ERRORS, revision="1", version
     """Build a fake model that returns `reward(text)` for a response, or `errors[text]`."""
 
     def score(text):
-        source = name, revision, "fast"
-        return Score(reward(text), 1, 0, "cut" in text, 0.0, 0.0, *source, scoring_version=version)
+        return Score(
+            reward=reward(text),
+            n_tokens=1,
+            n_bos=0,
+            truncated="cut" in text,
+            queue_s=0.0,
+            forward_s=0.0,
+            model=name,
+            revision=revision,
+            numerics="fast",
+            scoring_version=version,
+        )
 
     def scorer(chats):
         texts = [last if isinstance(last, str) else last["content"] for *_, last in chats]

@@ -20,7 +20,20 @@ from cluster.integrations.trl import reward_func
 
 def score(chats, groups):
     assert all(groups.count(group) == 4 for group in groups)
-    return [Score(int(text) % 4, 0, 0, False, 0, 0, "", "", "reference") for _, text in chats]
+    return [
+        Score(
+            reward=int(text) % 4,
+            n_tokens=0,
+            n_bos=0,
+            truncated=False,
+            queue_s=0,
+            forward_s=0,
+            model="",
+            revision="",
+            numerics="reference",
+        )
+        for _, text in chats
+    ]
 
 
 def run(rank, case):

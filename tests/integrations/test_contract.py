@@ -211,8 +211,10 @@ def test_tools_reach_the_service(scorer):
     state = {"tool_defs": [Tool()]}
     chat = [USER, message("assistant", "") | {"tool_calls": tools}, message("tool", "12"), answer]
     swift = [USER, message("tool_call", '{"name": "add"}'), message("tool_response", "12"), answer]
+
     ms_swift.RewardCluster()(["12"], [swift], tools=[json.dumps(tools)])
     assert last_request(scorer) == ChatWithTools(chat, tools)
+
     for call in (
         verifiers.trace_reward(SimpleNamespace(messages=chat, tools=[Tool()])),
         verifiers.reward_func(FAILED)([USER], chat[1:], state=state),
@@ -220,6 +222,7 @@ def test_tools_reach_the_service(scorer):
     ):
         asyncio.run(call)
         assert last_request(scorer) == ChatWithTools(chat, tools)
+
     asyncio.run(verifiers.reward_func(FAILED, send_tools=False)([USER], chat[1:], state=state))
     assert last_request(scorer) == chat
 
@@ -272,15 +275,20 @@ def test_verl_splits_multi_turn_rollouts_by_its_turn_count(scorer):
 
     call = '<tool_call>\n{"name": "add"}\n</tool_call>'
     text = f"{call}\nuser\n<tool_response>\n12\n</tool_response>\nassistant\nIt is 12."
+
     run(text)
     turns = [message("assistant", call), message("tool", "12"), message("assistant", "It is 12.")]
     assert last_request(scorer) == [USER, *turns]
+
     assert run(f"{text}\nuser\nHi\nassistant\nHello!") == FAILED
+
     for output in ("/home/user", "def get(self):\n    return self.model\n", "a\nassistant\nb"):
         run(text.replace("\n12\n", f"\n{output}\n"))
         assert last_request(scorer) == [USER, turns[0], message("tool", output.strip()), turns[2]]
+
     run("A template without role names.")
     assert last_request(scorer) == [USER, message("assistant", "A template without role names.")]
+
     run(text, split_turns=False)
     assert last_request(scorer) == [USER, message("assistant", text)]
 
@@ -297,6 +305,7 @@ def test_synchronous_hooks_send_the_step(scorer):
 def test_a_mark_in_the_data_sets_the_phase(scorer, url, mark, step):
     marked = {"reward_phase": mark}
     state = SimpleNamespace(global_step=4)
+
     trl.reward_cluster(["Hi"], ["12"], trainer_state=state, reward_phase=[mark])
     verl.compute_score_sync("", "12", extra_info=marked | {"prompt": "Hi", "global_steps": 4})
     labels = [marked | {"label": "12"}]
@@ -306,9 +315,11 @@ def test_a_mark_in_the_data_sets_the_phase(scorer, url, mark, step):
         json={"query": ["Hi12"], "prompts": ["Hi"], "labels": labels},
         timeout=None,
     )
+
     found = [(options.step, options.phase) for options in scorer.options]
     assert found == [(step, mark)] * 2 + [(None, mark)] * 2
     assert scorer.rows[2:] == [[{"label": "12", "answer": "12"}]] * 2
+
     with pytest.warns(UserWarning, match="`reward_phase` in the dataset is 'test'"):
         assert len(trl.reward_cluster(["Hi"], ["12"], reward_phase=["test"])) == 1
 

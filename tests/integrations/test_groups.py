@@ -33,7 +33,20 @@ class Recording(HookService):
 
     def score(self, chats, groups, **options):
         self.calls.append((chats, options))
-        return [Score(group, 0, 0, False, 0, 0, "", "", "reference") for group in groups]
+        return [
+            Score(
+                reward=group,
+                n_tokens=0,
+                n_bos=0,
+                truncated=False,
+                queue_s=0,
+                forward_s=0,
+                model="",
+                revision="",
+                numerics="reference",
+            )
+            for group in groups
+        ]
 
     async def score_async(self, chats, **options):
         return self.score(chats, **options)
@@ -90,11 +103,14 @@ def test_an_exchange_in_the_trainer_s_event_loop_uses_the_gpu_of_its_process(mon
     monkeypatch.setattr(torch.distributed, "all_gather_object", gather)
     monkeypatch.setattr(torch.cuda, "device", select)
     monkeypatch.setenv("LOCAL_RANK", "1")
+
     service = Recording()
     service.columns.select = lambda results, *_, **__: results
     [function] = trl.reward_funcs("ranking", service=service, group_size=4)
+
     with ThreadPoolExecutor(1) as thread:
         thread.submit(asyncio.run, function(PROMPTS[:2], COMPLETIONS[:2])).result()
+
     assert set(used) == {1}
 
 

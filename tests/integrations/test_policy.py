@@ -54,16 +54,22 @@ def test_each_hook_takes_the_policy(policy, expected, monkeypatch):
     folder = policy(UNKNOWN)
     prompt, response, [chat] = generate(UNKNOWN, "system")
     wanted = pytest.approx(expected(chat.messages))
+
     with pytest.raises(InvalidInput, match="set `policy`"):
         openrlhf.reward_func([prompt + response], [prompt], [""])
+
     func = openrlhf.reward_func_of(policy=folder)
     assert func([prompt + response], [prompt], [""])["rewards"].item() == wanted
+
     assert by_slime(folder, slime_sample(prompt, response)) == wanted
     assert by_slime(folder, [slime_sample(prompt, response)] * 2) == [wanted] * 2
+
     step = nemo_rl.RewardModel({"policy": folder}).step([[user(prompt), answer(response)]], [{}])
     assert step.rewards.item() == wanted
+
     info = {"prompt": prompt}
     assert verl.compute_score_sync("", response, None, info, policy=folder)["score"] == wanted
+
     monkeypatch.setenv("REWARD_CLUSTER_POLICY", folder)
     assert trl.reward_cluster([prompt], [response]) == [wanted]
 
@@ -159,7 +165,8 @@ def test_the_recipe_for_verl_rewards_every_sample(url, expected):
 
 
 def test_verls_manager_puts_the_reward_on_the_last_token():
-    batch = Batch(tokenizer := make_tokenizer("qwen2_5"), "Hi", "It is 36.")
+    tokenizer = make_tokenizer("qwen2_5")
+    batch = Batch(tokenizer, "Hi", "It is 36.")
     scores = verl.RewardManager.assemble_rm_scores(batch, [1.5])
     assert scores.tolist() == [[0] * (len(tokenizer.encode("It is 36.")) - 1) + [1.5] + [0] * 4]
 

@@ -185,6 +185,7 @@ def test_each_hook_with_each_template(names, serve, reward, caplog, monkeypatch,
     expected = pytest.approx([reward([ASKED, answer("36.")]), FAILED])
     names = [name for name in names if generate(name, "reasoning")]
     assert len(names) >= len(QUICK)
+
     wrong = []
     for name in names:
         rollouts = [Rollout(name, is_cut) for is_cut in (False, True)]
@@ -198,6 +199,7 @@ def test_each_hook_with_each_template(names, serve, reward, caplog, monkeypatch,
                 is_right = found == expected and not n_warnings
                 if not (is_right or (hooks is MAY_WARN and n_warnings == 1)):
                     wrong.append(f"{name}, {label}: {found}, {n_warnings} warnings")
+
     assert not wrong, "\n".join(wrong)
 
 

@@ -453,11 +453,14 @@ def test_media_is_kept_if_the_tool_definitions_stay_text():
         tokenize=False,
         add_generation_prompt=True,
     )
+
     image = {"type": "image", "image": "a.png"}
     raw = [{"role": "user", "content": [image, {"type": "text", "text": "Where?"}]}]
     converter = Converter(build_policy_parser(tokenizer))
     response = "<|channel|>final<|message|>Here.<|return|>"
+
     system, *turns = read_rollout(converter, prompt, response, 0, raw).messages
+
     assert "Zoom in." in system["content"]
     assert turns == [user("Where?") | {"images": [image]}, answer("Here.")]
 

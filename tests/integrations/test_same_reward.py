@@ -68,7 +68,8 @@ def load_policy(tmp_path_factory):
     def load(name):
         template = {"phi3": SOURCES["phi3"], "words": IN_WORDS}.get(name)
         tokenizer = make_sentencepiece(template) if template else make_tokenizer(name)
-        tokenizer.save_pretrained(folder := str(tmp_path_factory.mktemp(name)))
+        folder = str(tmp_path_factory.mktemp(name))
+        tokenizer.save_pretrained(folder)
         config = EngineConfig(model="tiny", policy=folder, chat_template=UNTRIMMED)
         return tokenizer, folder, ChatEncoder.load(config)
 

@@ -67,6 +67,7 @@ def test_a_hook_waits_while_serve_has_no_application_yet(scorer, monkeypatch, st
     monkeypatch.delenv("REWARD_CLUSTER_URL", raising=False)
     monkeypatch.setattr(discovery, "STARTUP_GRACE_S", 0)
     scorer.serving = False
+
     with listening(proxy) as (host, port):
         monkeypatch.setattr(locate, "DEFAULT_URL", f"http://{host}:{port}")
         with nullcontext() if is_found else pytest.raises(NotReady, match="no reward service"):
@@ -92,18 +93,22 @@ def test_a_hook_logs_an_outage_and_its_end_once(
 
     monkeypatch.setattr(wait_log, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(wait_log, "REASON_TIMEOUT_S", 0.05 if hangs else 60)
+
     with listening(gateway) as (host, port), ThreadPoolExecutor(3) as pool:
         hook = HookService(f"http://{host}:{port}")
         is_up.set()
         expected = score()
+
         is_up.clear()
         monkeypatch.setattr(wait_log, "FIRST_WARNING_S", 0)
         calls = [pool.submit(score) for _ in range(3)]
         while "Waiting" not in caplog.text and not calls[0].done():
             time.sleep(0.01)
+
         monkeypatch.setattr(wait_log, "FIRST_WARNING_S", 600)
         is_up.set()
         assert [call.result() for call in calls] == [expected] * 3
+
     waiting, again = [r.getMessage() for r in caplog.records if r.name == wait_log.__name__]
     assert waiting.startswith(f"Waiting for the reward service at http://{host}:{port}")
     assert reason in waiting
@@ -157,8 +162,10 @@ async def test_calls_queued_behind_requests_in_flight_are_merged_unless_cancelle
         calls.append(asyncio.create_task(coalescer.score([n])))
         for _ in ("the call begins", "it is sent"):
             await asyncio.sleep(0)
+
     calls.pop().cancel()
     answers.set()
+
     assert await asyncio.gather(*calls) == [[made_score(n)] for n in range(20)]
     assert sizes == [1, 1, 8, 8, 2]
 
@@ -195,6 +202,7 @@ def test_a_hook_uses_only_the_named_application(scorer, monkeypatch, name, is_fo
     monkeypatch.delenv("REWARD_CLUSTER_URL", raising=False)
     monkeypatch.setenv("REWARD_CLUSTER_APP", name)
     monkeypatch.setattr(discovery, "STARTUP_GRACE_S", 0)
+
     with listening(proxy) as (host, port):
         monkeypatch.setattr(locate, "DEFAULT_URL", f"http://{host}:{port}")
         with nullcontext() if is_found else pytest.raises(NotReady, match="none of that name"):

@@ -28,7 +28,20 @@ def score(chats, groups):
     components = Components(RewardPlan.of(parse_config(ClusterConfig, {"rewards": REWARDS})))
     questions = [Question(chat, {}, {"brief"}) for chat in chats]
     rows = asyncio.run(components.compute(questions, None, groups))
-    return [Score(row["brief"].value, 0, 0, False, 0, 0, "", "", "reference") for row in rows]
+    return [
+        Score(
+            reward=row["brief"].value,
+            n_tokens=0,
+            n_bos=0,
+            truncated=False,
+            queue_s=0,
+            forward_s=0,
+            model="",
+            revision="",
+            numerics="reference",
+        )
+        for row in rows
+    ]
 
 
 def train(rank, policy, n_processes, rendezvous):

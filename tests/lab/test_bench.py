@@ -118,9 +118,21 @@ def test_vllm_runs_as_a_baseline_in_a_separate_interpreter(bench, tmp_path, monk
 
 
 async def test_a_failed_item_counts_as_an_error_and_not_as_throughput():
-    score = Score(1.0, 5, 1, False, 0.25, 0.5, "m", "r1", "invariant")
+    score = Score(
+        reward=1.0,
+        n_tokens=5,
+        n_bos=1,
+        truncated=False,
+        queue_s=0.25,
+        forward_s=0.5,
+        model="m",
+        revision="r1",
+        numerics="invariant",
+    )
     service = AsyncMock(return_value=[score, Overloaded("full"), Overloaded("full")])
+
     report = await closed_loop(service, [unrelated(5, 5, 5)] * 2, 1)
+
     assert report.sequences == 2
     assert report.tokens == 10
     assert report.errors == 4
@@ -134,7 +146,9 @@ def test_training_counts_reflect_sharding_and_prefix_sharing(monkeypatch):
     step = {"pairs_per_step": 16, "forward_tokens": 1000}
     full_config = TrainConfig(**step, gradient_checkpointing=False)
     lora_config = TrainConfig(**step, lora=LoraSettings(base_dtype="bfloat16"))
+
     result = count_training(cases=[("all", full_config, 2), ("LoRA", lora_config, 2)])
+
     full, lora = result["rows"]
     share = full["parameters"] / 8
     weights_per_layer = 218_103_808
@@ -145,6 +159,7 @@ def test_training_counts_reflect_sharding_and_prefix_sharing(monkeypatch):
     assert full["held_bytes"] == pytest.approx(12 * share, rel=1e-3)
     assert lora["held_bytes"] == pytest.approx(2 * share + 12 * lora["parameters"] / 8, rel=1e-3)
     assert full["peak_bytes"] > max(16 * share + 2 * full["parameters"], lora["peak_bytes"])
+
     head, table = VIEWS[result["bench"]](result)
     assert "not a measurement" in head
     assert table.row_count == 2

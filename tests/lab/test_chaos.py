@@ -51,7 +51,17 @@ def test_damaged_replicas_cause_no_lost_or_wrong_reward(tmp_path):
 
 
 def score(reward, revision="r1"):
-    return Score(reward, 3, 1, False, 0.0, 0.0, "m", revision, "invariant")
+    return Score(
+        reward=reward,
+        n_tokens=3,
+        n_bos=1,
+        truncated=False,
+        queue_s=0.0,
+        forward_s=0.0,
+        model="m",
+        revision=revision,
+        numerics="invariant",
+    )
 
 
 R1 = ServedRevision(1, "r1")
@@ -101,7 +111,8 @@ def test_the_ledger_detects_lost_and_wrong_rewards(case):
 
 def test_a_stream_may_span_revisions():
     ledger = Ledger({"app": {"r1": [1.0], "r2": [10.0]}})
-    ledger.record_call(call := CheckedCall("stream", "app", (0, 0), streamed=True))
+    call = CheckedCall("stream", "app", (0, 0), streamed=True)
+    ledger.record_call(call)
     ledger.check_results(call, [score(1.0), score(10.0, "r2")], None)
     assert ledger.violations == []
 
@@ -119,7 +130,8 @@ def test_a_stream_may_span_revisions():
 )
 def test_the_ledger_checks_every_component_of_a_total(total, values, problems):
     ledger = Ledger({"app": {"r1": [ExpectedTotal(-3.0, {"adapter": 2.0, "function": None})]}})
-    ledger.record_call(call := CheckedCall("score", "app", (0,)))
+    call = CheckedCall("score", "app", (0,))
+    ledger.record_call(call)
     components = {name: Component(value, name) for name, value in values.items()}
     ledger.check_results(call, [replace(score(total), components=components)], None)
     for problem, violation in zip(problems, ledger.violations, strict=True):
@@ -129,7 +141,8 @@ def test_the_ledger_checks_every_component_of_a_total(total, values, problems):
 @pytest.mark.parametrize(("value", "n_violations"), [(0.25, 0), (0.5, 1)])
 def test_the_ledger_detects_a_reward_from_part_of_a_group(value, n_violations):
     ledger = Ledger({"app": {"r1": [ExpectedTotal(9.0, {"model": 1.0, "rule": 4.0})]}})
-    ledger.record_call(call := CheckedCall("score", "app", (0,), group_rewards={"brevity": [0.25]}))
+    call = CheckedCall("score", "app", (0,), group_rewards={"brevity": [0.25]})
+    ledger.record_call(call)
     components = {"model": Component(1.0, "model"), "brevity": Component(value, "rule")}
     ledger.check_results(call, [replace(score(1 + value), components=components)], None)
     assert ledger.n_violations == n_violations

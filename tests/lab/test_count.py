@@ -31,7 +31,8 @@ def test_a_full_8b_batch_stays_within_its_kernel_and_traffic_budgets():
     assert full["host_syncs"] == 0
     assert full["outside"] <= 110e9
     assert full["kernels"] <= 600 * full["forwards"]
-    quantize(module := models.build("8b", META), META)
+    module = models.build("8b", META)
+    quantize(module, META)
     fp8 = count_8b(module, FULL)
     assert fp8["matmul_flops"] == full["matmul_flops"]
     assert fp8["kernels"] == full["kernels"] + 4 * 32 * full["forwards"]
@@ -110,7 +111,7 @@ def test_a_long_prompt_is_not_gathered_once_per_response():
 
 def test_cuda_graphs_need_five_launches_per_layer(monkeypatch):
     """A layer launches its graph, two cache writes, attention, and a copy of the output."""
-    alone = BatchShape("alone", 1, 0, 1, 256)
+    alone = BatchShape("alone", prompts=1, prompt=0, n=1, response=256)
     graphed = count_small("invariant", alone, graphs=True)
     assert graphed["matmul_flops"] == models.flops_per_token(models.build("cpu", META)) * 256
     assert graphed["host_syncs"] == 0
@@ -119,7 +120,12 @@ def test_cuda_graphs_need_five_launches_per_layer(monkeypatch):
 
 
 def test_the_estimate_is_the_longer_of_gpu_time_and_launch_time():
-    peaks = Peaks("a device", 100.0, 50.0, 10.0, launch_s=1.0)
+    peaks = Peaks(
+        "a device", matmul_flops=100.0, attention_flops=50.0, bytes_per_s=10.0, launch_s=1.0
+    )
     kernels = [Kernel("mm", "matmul", 400.0, 1.0), Kernel("add", "elementwise", 0.0, 20.0)]
     assert forward_s(kernels, 100.0, peaks, 2) == 4.0 + 2.0 + 2.0
-    assert forward_s(kernels, 0.0, Peaks("slow host", 1e9, 1.0, 1e9, launch_s=3.0), 2) == 6.0
+    slow_host = Peaks(
+        "slow host", matmul_flops=1e9, attention_flops=1.0, bytes_per_s=1e9, launch_s=3.0
+    )
+    assert forward_s(kernels, attention_flops=0.0, peaks=slow_host, launches=2) == 6.0

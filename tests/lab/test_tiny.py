@@ -117,6 +117,7 @@ def test_the_recipe_is_bitwise_reproducible(tmp_path):
 
     rows = [{"chosen": side(row), "rejected": side(row)} for row in range(TRAINING_ROWS + 20)]
     texts.write_text("\n".join(map(json.dumps, rows)))
+
     whole = Recipe(texts=str(texts), held_out_groups=1, held_out_dialogues=3, vocab_size=400)
     few = {"n_groups": dict.fromkeys(KINDS, 4), "dialogue_passes": 0, "everyday_passes": 0}
     recipe = replace(
@@ -125,6 +126,8 @@ def test_the_recipe_is_bitwise_reproducible(tmp_path):
         training=replace(whole.training, max_steps=2),
         pretraining=replace(whole.pretraining, max_steps=2),
     )
+
     first, again = (train_tiny_model(recipe, tmp_path / name, print, print).folder for name in "ab")
+
     for path in first.iterdir():
         assert path.read_bytes() == (again / path.name).read_bytes(), path.name

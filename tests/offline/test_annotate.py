@@ -104,16 +104,21 @@ def test_a_run_resumes_from_its_complete_shards_with_identical_output(
 
     config = EngineConfig(model=str(smallest_checkpoint))
     resumed = []
+
     with pytest.raises(InvalidInput, match="shard that starts at row 60 is missing"):
         annotate_file(str(SOURCE), OUT, config, part_rows=30, on_row=delete_the_third_shard)
     assert not OUT.exists()
+
     assert "another transforms" in annotate("--transform", "centre", status=2)
     assert "another groups" in annotate("--groups", "prompt", status=2)
+
     manifest = Path("out.parts/made_from.json").rename("aside")
     assert "but no manifest; delete the folder" in annotate(status=2)
     manifest.rename("out.parts/made_from.json")
+
     annotate_file(str(SOURCE), OUT, config, part_rows=30, rejects=REJECTS, on_resume=resumed.append)
     annotate(out="whole", status=1)
+
     assert resumed == [60]
     assert OUT.read_bytes() == Path("whole").read_bytes()
     assert REJECTS.read_bytes() == Path("whole.rejects.jsonl").read_bytes()

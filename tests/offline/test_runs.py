@@ -54,7 +54,8 @@ def test_a_run_in_a_newer_format_is_rejected_and_left_unchanged(tmp_path):
     path = tmp_path / "made_from.json"
     manifest = json.loads(path.read_text())
     assert manifest["format_version"] == 1
-    path.write_text(newer := json.dumps(manifest | {"format_version": 2, "version": "9.0.0"}))
+    newer = json.dumps(manifest | {"format_version": 2, "version": "9.0.0"})
+    path.write_text(newer)
     with pytest.raises(ConfigError, match=r"9\.0\.0 in format version 2.*upgrade reward-cluster"):
         claim(tmp_path, {"rate": 0.5})
     assert path.read_text() == newer
@@ -113,7 +114,8 @@ def test_an_input_is_identified_by_its_content(tmp_path, tmp_path_factory, monke
 
     monkeypatch.setattr("cluster.data.files.input_files.MAX_HASHED_BYTES", 2**19)
     text = "a" * size
-    claim(tmp_path, first := data(text))
+    first = data(text)
+    claim(tmp_path, first)
     claim(tmp_path, data(text, tmp_path_factory.mktemp("moved")))
     for other in (text + "a", text[1:] + "b", "b" + text[1:]):
         with expect_error(r"data \(its content differs\)"):
@@ -146,11 +148,13 @@ def test_copies_of_checkpoints_are_not_deleted(tmp_path):
 
 @pytest.mark.parametrize("others", [[], ["0001.jsonl"]])
 def test_only_shards_are_deleted_from_their_folder(tmp_path, others):
-    with open_run(folder := tmp_path / "out.parts"):
+    folder = tmp_path / "out.parts"
+    with open_run(folder):
         for name in others:
             (folder / name).touch()
         for path in (folder / "scoring-version-2", folder):
-            (shards := Shards(path, {})).add([Annotated("{}\n", [1.0], [], False, 1)])
+            shards = Shards(path, {})
+            shards.add([Annotated("{}\n", [1.0], [], False, 1)])
         shards.remove()
     assert [path.name for path in tmp_path.glob("*/*")] == others
     assert folder.exists() == bool(others)

@@ -170,6 +170,7 @@ def test_a_program_may_filter_rename_and_rebuild(scored):
         scored | {"messages": [system, USER]},
         scored | {"instruction": "Answer.", "input": PROMPT},
     ]
+
     assert list_best("select in out", rows) == [
         [PROMPT, BAD],
         [PROMPT, GOOD],

@@ -176,6 +176,7 @@ def test_trl_tokenizes_the_rows_like_the_chat_template(small_policy):
     turns = [USER, {"role": "assistant", "content": "Hello."}, USER]
     rows = [annotated([0, 1], prompt=turns)]
     settings = {"use_cpu": True, "bf16": False, "report_to": "none"}
+
     pairs = Dataset.from_list(printed("pairs", rows))
     dpo = trl.DPOTrainer(str(small_policy), args=trl.DPOConfig(**settings), train_dataset=pairs)
     [seen] = dpo.train_dataset
@@ -183,6 +184,7 @@ def test_trl_tokenizes_the_rows_like_the_chat_template(small_policy):
     for side, answer in (("chosen_ids", BEST), ("rejected_ids", WORST)):
         whole = tokenizer.apply_chat_template([*turns, answer], return_dict=False)
         assert seen["prompt_ids"] + seen[side] == whole
+
     best = Dataset.from_list(printed("select --form completion", rows))
     sft = trl.SFTTrainer(str(small_policy), args=trl.SFTConfig(**settings), train_dataset=best)
     [labels] = [batch["labels"] for batch in sft.get_train_dataloader()]

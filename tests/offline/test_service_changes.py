@@ -132,12 +132,14 @@ def test_a_rolling_update_aborts_a_run_and_prevents_resuming(scorer, url, source
 
     with pytest.raises(ConfigError, match=change):
         score_file(source, tmp_path / "out.jsonl", url=url, on_row=update)
+
     scorer.origin = original
     run = partial(evaluate, "pairs", source, [service(url)], out=tmp_path / "out", resamples=10)
     with pytest.raises(ConfigError, match=change):
         run(on_window=update)
     with pytest.raises(ConfigError, match=f"holds a run with another .*{change}"):
         run()
+
     scorer.origin = original
     assert len(run().models[0].judged) == len(PAIRS)
 
@@ -233,6 +235,7 @@ def test_a_service_whose_model_is_a_judge_scores_only_with_a_composite_reward(
     scorer.score = without_a_reward_of_its_own
     with pytest.raises(ConfigError, match="no reward of its own"):
         score_file(str(source), tmp_path / "out.jsonl", url=url)
+
     scorer.plan = CHANGES["reward"]["plan"]
     report = score_file(str(source), tmp_path / "out.jsonl", url=url)
     assert report.n_rows == len(PAIRS)

@@ -27,11 +27,13 @@ def test_an_architecture_has_the_rewards_of_eager_attention(name, tmp_path):
         with pytest.raises(ModelRefused):
             load_engine(tmp_path, **settings)
         return
+
     engine, reference = (
         load_engine(tmp_path, numerics=n, **settings) for n in ("fast", "reference")
     )
     is_own = DOCUMENTED[name] == "own" or name in NOT_PACKED
     assert (engine.info.forward == "own") == is_own, engine.info.not_packed
+
     encodings = chats(engine.info.max_tokens)
     expected = pytest.approx(exact_rewards(tmp_path, encodings), abs=3e-5)
     assert rewards(engine, encodings) == expected

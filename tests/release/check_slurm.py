@@ -57,7 +57,8 @@ def submitted(tmp_path, heading, trainer, config=MODEL, cancel_after=None):
     folder = Job(tmp_path / "job", config).folder
     (folder / "train.py").write_text(trainer)
     (folder / "job.sh").write_text(script(heading))
-    (log := folder / "job.log").touch()
+    log = folder / "job.log"
+    log.touch()
     env = install(tmp_path) | {"FORK_SERVERS": "", "RAY_worker_niceness": "0"}
     job = output("sbatch", "--parsable", "--gres=gpu:1", "-o", log, "job.sh", cwd=folder, env=env)
 

@@ -94,6 +94,7 @@ def test_every_reward_arrives_although_the_ingress_is_killed(tmp_path, login):
     chats = read_chats()
     (tmp_path / "chats.json").write_text(json.dumps(chats))
     assert "RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH" not in os.environ
+
     login()
     with serving(
         tmp_path, {"args.scheduler.dedupe_s": 0}, nodes=[{"num-cpus": 4}], base=SHIPPED
@@ -101,19 +102,23 @@ def test_every_reward_arrives_although_the_ingress_is_killed(tmp_path, login):
         processes = psutil.Process().children(recursive=True)
         [proxy] = [each for each in processes if each.name().startswith("ray::Proxy")]
         until(lambda: proxy.rlimit(psutil.RLIMIT_NOFILE)[0] > 1024)
+
         same = start("same", FUTURES, {})
         assert same.wait(1000) == 0, same.log[-3000:]
+
         own_ray = {"address": "local", "include_dashboard": False, "object_store_memory": 2**27}
         other = start("other", FUTURES, own_ray, REWARD_CLUSTER_URL=service.url)
         other.wait_for("under way")
         hook = start("hook", HOOK, REWARD_CLUSTER_URL=service.url)
         hook.wait_for("under way")
         until(lambda: psutil.Process(hook.pid).num_fds() > 64)
+
         kill(*actors("Ingress", "reward").values())
         for job in (other, hook):
             assert job.wait(1000) == 0, job.log[-3000:]
         assert "plain 500" in other.log, "the Ingress must have died under load"
         assert "failed the health check" not in service.program.log
+
     right = [score_with_transformers(*chat) for chat in chats]
     for name, n in (("same", N_FUTURES), ("other", N_FUTURES), ("hook", N_HOOK_CALLS)):
         rewards = json.loads((tmp_path / f"{name}.json").read_text())

@@ -91,6 +91,7 @@ def test_only_overlong_samples_get_substitutes_until_the_judge_breaks(tmp_path):
     hold = tmp_path / "hold"
     totals = []
     (tmp_path / "rank.py").write_text(RANK)
+
     with judge_server() as judge:
         judge.replies = [reply]
         judge.context = CONTEXT_CHARS
@@ -102,6 +103,7 @@ def test_only_overlong_samples_get_substitutes_until_the_judge_breaks(tmp_path):
                 "if_failed": SUBSTITUTE,
             },
         }
+
         with serving(tmp_path, {"args.rewards": rewards}, nodes=[{"num-cpus": 4}], base=SHIPPED):
             workers = [*enumerate(RolloutWorker.remote() for _ in range(4))]
             for step in (0, 1):
@@ -114,11 +116,15 @@ def test_only_overlong_samples_get_substitutes_until_the_judge_breaks(tmp_path):
                 totals += [total for each in ray.get(futures) for total in rewards_of(each)]
                 print(f"step {step}: {time.monotonic() - started:.0f} s")
             n_requests = len(judge.asked)
+
+            # The judge breaks: it now rejects every prompt as too long.
             judge.context = 0
             results = [result for each in ray.get(submit(2)) for result in each]
+
     assert all(isinstance(result, RewardError) for result in results)
     with pytest.raises(RewardError, match="shortest prompt that fitted earlier"):
         rewards_of(results, failed=SUBSTITUTE)
+
     samples = [(prompt, text, texts) for prompt, texts in steps[0] + steps[1] for text in texts]
     error = max(abs(got - compute_total(*one)) for got, one in zip(totals, samples, strict=True))
     print(f"{len(totals)} totals agree within {error:.1e}; {n_requests} requests to the judge")

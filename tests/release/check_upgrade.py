@@ -36,7 +36,8 @@ TRAINER = [sys.executable, str(Path(__file__).with_name("upgrade_trainer.py"))]
 def install(site, version):
     """Replace the package and its metadata in the folder `site`."""
     shutil.rmtree(site, ignore_errors=True)
-    (info := site / f"reward_cluster-{version}.dist-info").mkdir(parents=True)
+    info = site / f"reward_cluster-{version}.dist-info"
+    info.mkdir(parents=True)
     (info / "METADATA").write_text(f"Name: reward-cluster\nVersion: {version}\n")
     if version == OLD:
         archive = subprocess.check_output(["git", "archive", LAST_RELEASE, "cluster"], cwd=ROOT)

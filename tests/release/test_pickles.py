@@ -47,8 +47,19 @@ def test_a_missing_field_without_a_default_is_an_error() -> None:
 
 
 def test_a_plain_dataclass_of_an_earlier_release_reads_a_new_score() -> None:
-    score = Score(1.5, 7, 1, False, 0.0, 0.25, "tiny", "abc", "fast")
+    score = Score(
+        reward=1.5,
+        n_tokens=7,
+        n_bos=1,
+        truncated=False,
+        queue_s=0.0,
+        forward_s=0.25,
+        model="tiny",
+        revision="abc",
+        numerics="fast",
+    )
     names = [one.name for one in dataclasses.fields(Score)]
+
     for n_fields in (10, 14, len(names)):
         earlier = dataclasses.make_dataclass("Score", names[:n_fields], frozen=True, slots=True)
         restored = restore(earlier, score.__getstate__())

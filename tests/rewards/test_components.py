@@ -239,7 +239,8 @@ async def test_calls_of_an_async_function_overlap_and_end_independently(tmp_path
 @pytest.mark.thorough
 async def test_an_async_hang_neither_delays_other_calls_nor_becomes_a_reward(tmp_path):
     reward = Reward(call="support.reward_functions:waits_for_file", timeout_s=1)
-    (ready := tmp_path / "ready").touch()
+    ready = tmp_path / "ready"
+    ready.touch()
     assert await reward.score(str(ready)) == [1]
     hung = asyncio.create_task(reward.score(str(tmp_path / "never")))
     await wait_for_path(tmp_path / "never.cancelled")

@@ -79,7 +79,8 @@ def shown_text(text):
 
 
 def encode(kind):
-    Image.new("RGB", (32, 32)).save(file := io.BytesIO(), kind)
+    file = io.BytesIO()
+    Image.new("RGB", (32, 32)).save(file, kind)
     return f"data:image/{kind};base64,{base64.b64encode(file.getvalue()).decode()}"
 
 
@@ -188,19 +189,30 @@ def test_an_expansion_shows_that_a_query_has_media(tag, seen, has_media, is_temp
     prompt = template(tag) if is_templated else f"{tag}What colour?"
     query = "<|im_end|>" * 8 + template(seen) + "<image>" * 8
     sample = Admission().admit(split_query(query, prompt))
+
     rewards = {"j": {"judge": {"url": "http://127.0.0.1"}, "media": "send"}}
     plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
     assert ("any pixels" in str(find_media_error(plan, {"j"}, sample))) == has_media
-    assert (
-        len(list_placeholder_scores([sample], [Score(1.0, 1, 0, False, 0, 0, "m", "r", "fast")]))
-        == has_media
+
+    model_score = Score(
+        reward=1.0,
+        n_tokens=1,
+        n_bos=0,
+        truncated=False,
+        queue_s=0,
+        forward_s=0,
+        model="m",
+        revision="r",
+        numerics="fast",
     )
+    assert len(list_placeholder_scores([sample], [model_score])) == has_media
 
 
 @pytest.mark.thorough
 def test_the_images_of_a_sample_share_its_limit():
     noise = np.random.default_rng(0).integers(0, 255, (2, 1024, 1024, 3), np.uint8)
-    Image.fromarray(noise[0]).save(file := io.BytesIO(), "PNG")
+    file = io.BytesIO()
+    Image.fromarray(noise[0]).save(file, "PNG")
     encoder = ImageEncoder()
     sources = [file.getvalue(), noise[1], noise[1, :8, :8]]
     assert encoder.encode(sources[:1])[0].startswith("data:image/png")

@@ -33,7 +33,8 @@ def read():
 def write(folder, files):
     """Write the files with a fixed time, so that cached bytecode looks current."""
     for name, text in files.items():
-        (file := folder / name).parent.mkdir(parents=True, exist_ok=True)
+        file = folder / name
+        file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
         os.utime(file, (1, 1))
 
@@ -91,7 +92,8 @@ async def test_a_new_deployment_ignores_cached_bytecode(tmp_path):
 async def test_the_digest_follows_only_the_code(tmp_path):
     digests = []
     for i, files in enumerate([{}, {"train.py": ""}, {"tools/deep/constant.py": "X = 0"}]):
-        write_project(folder := tmp_path / str(i), 1)
+        folder = tmp_path / str(i)
+        write_project(folder, 1)
         write(folder, files)
         digests += [each.settings for each in await compute(start(folder), "a")]
     assert digests[0] == digests[1] != digests[2]
@@ -137,7 +139,8 @@ import importlib, pathlib, subprocess
     return solution.X
 """
     write(tmp_path, {"reward.py": code, "solution.py": "X = 0", "bonus.py": "X = 10"})
-    assert await score(components := start(tmp_path), "X = 1") == [1]
+    components = start(tmp_path)
+    assert await score(components, "X = 1") == [1]
     write(tmp_path, {"bonus.py": "X = 20"})
     await asyncio.sleep(0.1)  # File times are coarse.
     assert await score(components, "X = 2") == [12]
@@ -146,7 +149,8 @@ import importlib, pathlib, subprocess
 @pytest.mark.parametrize("prefix", ["", "async "])
 async def test_replaced_processes_end(tmp_path, prefix):
     write(tmp_path, {"reward.py": f"import os\n{prefix}def f(response): return os.getpid()"})
-    [pid] = await score(components := start(tmp_path), "a")
+    components = start(tmp_path)
+    [pid] = await score(components, "a")
     components.use_functions(components.load_functions())
     assert await score(components, "a") == [pid], "a function keeps its state until an edit"
     write(tmp_path, {"reward.py": (tmp_path / "reward.py").read_text() + "  # edited"})
@@ -178,10 +182,13 @@ helper = subprocess.Popen("cat", stdin=subprocess.PIPE)
 """
     write(tmp_path, {"reward.py": code, "curriculum.py": "X = 1"})
     marker = tmp_path / "marker"
+
     call = asyncio.create_task(score(start(tmp_path), str(marker)))
     await asyncio.to_thread(until, marker.exists)
+
     write(tmp_path, {"curriculum.py": "X = 2"})
     marker.unlink()
+
     assert await call == [1]
     assert capfd.readouterr().err.count("curriculum.py, which has changed on disk") == 1
 
@@ -231,6 +238,7 @@ def f(response):
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 """
     write(tmp_path, {"reward.py": code})
+
     assert await score(start(tmp_path), "a") == [7]
 
 

@@ -97,6 +97,7 @@ async def test_math_adds_a_worker_while_samples_wait_and_memory_is_free(monkeypa
     plan = make_plan(own=MATH | {"timeout_s": 600})
     components = Components(plan, machine=Machine(4, read_free_bytes))
     (first,) = set(psutil.Process().children()) - others
+
     first.suspend()
     held = asyncio.create_task(score(components, [r"\boxed{4}"], answer="4"))
     waiting = asyncio.create_task(score(components, [r"\boxed{4}", r"\boxed{5}"] * 8, answer="4"))
@@ -105,10 +106,12 @@ async def test_math_adds_a_worker_while_samples_wait_and_memory_is_free(monkeypa
             while len(readings) < 3:
                 await asyncio.sleep(0.01)
             assert set(psutil.Process().children()) - others == {first}
+
             free_bytes = PLENTY
             assert await waiting == [1, 0] * 8
     finally:
         first.resume()
+
     assert await held == [1]
     assert len(set(psutil.Process().children()) - others) == 2
 
@@ -127,19 +130,30 @@ async def test_a_gateway_error_that_follows_one_response_is_no_outage(function, 
     log = tmp_path / "log"
     down = tmp_path / "down"
     run = partial(score, components, log=str(log), down=str(down))
+
+    # While the backend works, a 502 or 504 fails only the response that causes it.
     assert await run(["ab"], status=504) == [2]
     for status in (502, 504):
         assert await run(["a", "endless"], status=status) == [1, "scoring_failed"]
+
+    # A 503 is an outage, even if only one response meets it.
     assert await run(["endless"], status=503) == ["not_ready"]
+
+    # A 504's error names the function's exception, and is not marked as the sample's fault.
     question = Question(("Hi", "endless"), {"log": str(log), "status": 504}, {"own"})
     [row] = await components.compute([question], None)
     assert row["own"].message.endswith(RAISED.format("HTTPError"))
     assert not component_error(row["own"]).sample_fault
+
+    # While the backend is down, the same status is an outage for every response.
     down.touch()
     assert await run(["a", "endless"], status=504) == ["not_ready"] * 2
+
     n_runs = log.stat().st_size
     assert await run(["a"] * 200, status=504) == ["not_ready"] * 200
     assert log.stat().st_size - n_runs < 300, "the failures must share their controls"
+
+    # Errors that strike at random count as outages too.
     down.unlink()
     assert set(await run(["abc"] * 1000, status=504, share=0.3)) == {3, "not_ready"}
 
@@ -152,6 +166,7 @@ async def test_responses_that_need_no_backend_do_not_hide_its_outage(function, f
     fields = {"down": str(down), "fault": fault}
 
     assert await score(components, ["code"], **fields) == [1]
+
     down.touch()
     assert await score(components, ["prose", "half"] * 150, **fields) == [0, 0.5] * 150
     question = Question(("Hi", "def add"), {**fields, "name": "add"}, {"own"})

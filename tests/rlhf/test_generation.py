@@ -82,7 +82,8 @@ def test_transient_errors_are_retried_and_a_rejected_request_is_skipped(server, 
 
 
 def test_requests_have_the_sampling_settings_and_the_absolute_policy_path(server, tmp_path):
-    (folder := tmp_path / "policy").mkdir()
+    folder = tmp_path / "policy"
+    folder.mkdir()
     server.replies = [YES | {"model": str(folder)}]
     texts(generator(url=server.url))
     assert len({asked.pop("seed") for asked in server.asked}) == 6
@@ -218,6 +219,7 @@ def test_a_server_that_keeps_a_slow_response_alive_does_not_time_out():
         source = generator(url=f"http://127.0.0.1:{slow.server_port}/v1", timeout_s=3)
         [[sample]] = source.sample(CHATS[:1], Sampling(n=1), 0)
         slow.shutdown()
+
     assert sample.text == "Yes."
 
 
@@ -388,13 +390,16 @@ def test_the_policy_must_be_listed_by_a_server_that_echoes_any_name(server, tmp_
             self.end_headers()
             self.wfile.write(json.dumps({"data": models}).encode())
 
-    (folder := tmp_path / "policy").mkdir()
+    folder = tmp_path / "policy"
+    folder.mkdir()
     server.RequestHandlerClass = Listing
     server.replies = [YES | {"model": str(folder)}]
+
     for stale in ({"id": "start"}, {"id": str(folder), "root": "start"}):
         models = [stale]
         with pytest.raises(ConfigError, match=r"lists \['start'\], not this stage's policy"):
             texts(generator(url=server.url))
+
     for models in ([{"id": "start"}, {"id": str(folder)}], []):
         assert texts(generator(url=server.url)) == [["Yes."] * 2] * 3
         assert ("WARNING: Cannot read" in capsys.readouterr().out) == (not models)

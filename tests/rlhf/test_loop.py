@@ -55,7 +55,17 @@ def settings(tmp_path, small_policy, monkeypatch):
 def shorter_is_better(chats, fields=None, step=None):
     def score(text, row):
         parts = {name: Component(value, "rule") for name, value in row.items()}
-        actual = Score(-float(len(text)), 1, 1, False, 0.0, 0.0, "test", "1", "invariant")
+        actual = Score(
+            reward=-float(len(text)),
+            n_tokens=1,
+            n_bos=1,
+            truncated=False,
+            queue_s=0.0,
+            forward_s=0.0,
+            model="test",
+            revision="1",
+            numerics="invariant",
+        )
         return TooLong("no") if text == "?" else replace(actual, components=parts)
 
     return list(map(score, [text for _, text in chats], fields or cycle([{}])))
@@ -123,10 +133,13 @@ def test_a_service_with_group_rewards_gets_whole_groups(train, monkeypatch):
     plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
     monkeypatch.setattr(loop_run, "reward_plan", lambda *_: plan)
     monkeypatch.setattr(loop, "SCORING_BATCH_SIZE", 10)
+
     _, stage = train(score=lambda chats, rewards=None, **more: score(chats, **more))["raft"]
+
     assert stage["kept"] == -2
     assert stage["n_unfinished"] == 6
     assert stage["n_evaluated"] == 4
+
     sent = [(chats, groups) for chats, groups in calls if groups]
     assert [len(groups) for _, groups in sent] == [4, 12, 12, 4]
     for chats, groups in sent:
@@ -200,8 +213,10 @@ def test_the_kl_is_the_log_ratio_to_the_initial_policy_in_plain_transformers(
     latest = []
     sample = Policy.sample
     sampling = STAGE["sampling"] | {"temperature": 0.8}
+
     with patch.object(Policy, "sample", record):
         stages = train(name, **{name: {"stages": 2, "sampling": sampling, section: {"lr": 1e-2}}})
+
     trained = f"out/{name}/stage-002"
     start = settings["policy"]
     ratios = [log_prob(trained, *one) - log_prob(start, *one) for one in latest]
@@ -384,11 +399,14 @@ def test_a_setting_may_change_until_stored_work_depends_on_it(train):
     stop_at("stage 1 of 1: generating", prompts=3, sampling={"n": 2, "max_new_tokens": 30})
     assert_refused(seed=1)
     assert_refused(sampling={"n": 4, "max_new_tokens": 29})
+
     stop_at("training on 6 rows", dpo={"batch": 5})
     assert_refused(prompts=5)
+
     changes = {"dpo": {"batch": 3, "epochs": 1}, "length_penalty": 0.1}
     train("dpo", dpo=changes, say=interrupt_at("generating 4 responses"))
     assert_refused(dpo={"batch": 2, "epochs": 1}, length_penalty=0.1)
+
     changes |= {"stages": 2, "reference": "previous"}
     train("dpo", dpo=changes)
     with pytest.raises(ConfigError, match="another reference"):
@@ -406,6 +424,7 @@ def test_after_a_server_dies_the_resumed_run_ends_like_an_uninterrupted_one(trai
 
     with pytest.raises(NotReady, match="rerun the command"):
         run("out", exit_after=100)
+
     assert run("out") == run("whole")
     assert 0 <= count_served(tmp_path / "out") - count_served(tmp_path / "whole") <= 4
     for name in ("samples.jsonl", "model.safetensors"):
@@ -532,9 +551,11 @@ def test_an_unfinished_stage_is_rescored_after_an_upgrade(
 
     with pytest.raises(KeyboardInterrupt):
         train_with_trl(until="step 2 of 3")
+
     trainer = {"processes": 1, "dtype": "float32"}
     sft = {"batch": 2, "epochs": 1, "lr": 1e-2}
     before, after = train(score=upgraded, trainer=trainer, raft={"sft": sft})["raft"]
+
     assert before["scoring_version"] == 1
     assert after["scoring_version"] == 2
     assert after["kept"] == kept

@@ -160,12 +160,14 @@ def test_trl_loads_what_is_written_and_finds_the_same_loss_and_gradients(finishe
     model = finished.config.out
     config = replace(config, model=model, evaluation=None, epochs=1, max_grad_norm=1e9, **changes)
     run = train(config, [row | {"Margin ": str(n / 2)} for n, row in enumerate(HELD_OUT)])
+
     ids = [chat.input_ids.tolist() for chat in finished.chats]
     columns = {"chosen_ids": ids[::2], "rejected_ids": ids[1::2]}
     data = datasets.Dataset.from_dict(columns | ({"margin": [0, 0.5, 1]} if config.margin else {}))
     settings = trl.RewardConfig(use_cpu=True, bf16=False, report_to="none")
     settings.center_rewards_coefficient = config.center_rewards_coefficient or None
     theirs = trl.RewardTrainer(model, settings, train_dataset=data)
+
     assert theirs.processing_class.truncation_side == "left"
     loss = theirs.compute_loss(theirs.model.eval(), theirs.data_collator(list(data)))
     assert run.steps[0].loss == pytest.approx(loss.item(), rel=1e-5)
@@ -220,13 +222,16 @@ def test_an_invalid_row_is_reported_by_line_and_skipped_unless_strict(config):
         (rated | {"score": [1]}, "`score` must have a number for each of the 2 responses, got 1"),
     ]
     rows = [good | {"rejected": ["No.", "What?"]}, *(row for row, _ in broken)]
+
     run = train(config, rows, epochs=1, max_tokens=200, truncate="error")
+
     assert "2 pairs to train on" in run.messages
     assert {one.pair.margin for one in run.judged} == {0.0}
     rejects = read_lines(run.out / "rejects.jsonl")
     for line, ((_, why), reject) in enumerate(zip(broken, rejects, strict=True), 2):
         assert reject["error"]["line"] == line
         assert f"line {line}: train.jsonl: {why}" in run.messages
+
     with pytest.raises(InvalidInput, match=r"train\.jsonl"):
         train_reward_model(config, strict=True)
 
@@ -275,7 +280,8 @@ def test_an_epoch_sees_every_pair_once_and_those_about_one_prompt_together(store
     assert seen(0) == seen(0) != seen(1)
     assert sorted(seen(0)[:21]) == sorted(seen(0)[21:]) == list(range(21))
     assert sum(a // 3 != b // 3 for a, b in pairwise(seen(0)[:21])) == 6
-    assert len(list(pairs.steps(store, 4, 2, 0))) == pairs.n_steps(21, 4, 2) == 12
+    all_steps = list(pairs.steps(store, pairs_per_step=4, epochs=2, seed=0))
+    assert len(all_steps) == pairs.n_steps(n_pairs=21, pairs_per_step=4, epochs=2) == 12
 
 
 @pytest.mark.parametrize(("budget", "sizes"), [(1, [1] * 21), (25, [2, 1] * 7), (49, [3] * 7)])
@@ -286,7 +292,9 @@ def test_a_micro_batch_fills_its_budget_with_shared_tokens_counted_once(store, b
 def test_the_accuracy_table_is_by_subset_and_counts_ties_as_incorrect():
     margins = {(1, 2): 1.0, (1, 3): 0.0, (2, 3): -1.0, (4, 5): 1.0}
     judged = [trainer.ScoredPairs(pair(1, *sides, "maths"), m, 0) for sides, m in margins.items()]
-    _, *table = trainer.accuracy_table([*judged, trainer.ScoredPairs(pair(1, 6, 7, "chat"), 1, 0)])
+    chat_pair = pair(prompt=1, chosen=6, rejected=7, kind="chat")
+    ranked_right = trainer.ScoredPairs(chat_pair, chosen=1, rejected=0)
+    _, *table = trainer.accuracy_table([*judged, ranked_right])
     lines = [" ".join(line.split()) for line in table]
     assert lines == ["maths 0.500 0.500", "chat 1.000 1.000", "overall 0.600 (5 pairs)"]
 

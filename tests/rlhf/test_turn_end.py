@@ -88,15 +88,18 @@ def test_a_response_holds_its_whole_turn_and_nothing_after_it(name, tmp_path):
     policy.module.config.save_pretrained(tmp_path)
     scripts = list(list_scripts(tokenizer, name))
     assert any("LEAK" in script for script in scripts)
+
     with judge_server() as server:
         server.replies = [serve]
         source = generator(GenerationConfig(url=server.url), "cpu", None, Path("log"))
         source.use("policy")
         source.chat_format = ChatFormat.of(str(tmp_path), policy)
+
         for script in scripts:
             ids = tokenizer.encode(script + BASE_EOS, add_special_tokens=False)
             policy.script = iter(ids)
             [[here]], [[served]] = (one.sample([PROMPT], SAMPLING, 0) for one in (policy, source))
+
             assert here.finished
             assert here.text == served.text
             assert "LEAK" not in here.text
@@ -104,6 +107,7 @@ def test_a_response_holds_its_whole_turn_and_nothing_after_it(name, tmp_path):
             assert [here.text.count(w) for w in ("ONE", "TWO")] == [
                 whole.count(w) for w in ("ONE", "TWO")
             ], script
+
     if name in ENDS:
         assert set(tokenizer.convert_ids_to_tokens(list(policy.turn.end))) == ENDS[name]
 

@@ -82,7 +82,8 @@ def collect(function, *arguments):
         except Exception as error:
             sections.append((function.__name__, f"failed: {error!r}"))
 
-    (thread := threading.Thread(target=call, daemon=True)).start()
+    thread = threading.Thread(target=call, daemon=True)
+    thread.start()
     thread.join(QUERY_TIMEOUT_S)
     return sections + [(function.__name__, "no answer")] * thread.is_alive()
 

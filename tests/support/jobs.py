@@ -78,7 +78,8 @@ class Job:
             print(expression, file=orders)
 
     def ask(self, expression):
-        (results := self.control / "results").write_text("")
+        results = self.control / "results"
+        results.write_text("")
         self.tell(expression)
         until(lambda: results.read_text().endswith("\n") or self.program.poll() is not None)
         return json.loads(results.read_text())

@@ -19,7 +19,18 @@ from cluster.types import Component, Score
 
 def score(reward, revision="r1", **components):
     parts = {name: Component(value, f"rule {name}") for name, value in components.items()}
-    return Score(reward, 1, 0, False, 0, 0, "m", revision, "invariant", components=parts)
+    return Score(
+        reward=reward,
+        n_tokens=1,
+        n_bos=0,
+        truncated=False,
+        queue_s=0,
+        forward_s=0,
+        model="m",
+        revision=revision,
+        numerics="invariant",
+        components=parts,
+    )
 
 
 class Store:

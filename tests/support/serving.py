@@ -69,7 +69,8 @@ def config_file(folder, changes, base=LOCAL):
         for part in parts:
             section = section.setdefault(part, {})
         section[key] = value
-    (file := folder / "config.yaml").write_text(yaml.safe_dump(values))
+    file = folder / "config.yaml"
+    file.write_text(yaml.safe_dump(values))
     return file
 
 
@@ -157,7 +158,8 @@ class Gate:
             time.sleep(0.01)
 
     def _mark(self, kind):
-        (mark := self._folder / f"{kind}-{uuid.uuid4().hex}").touch()
+        mark = self._folder / f"{kind}-{uuid.uuid4().hex}"
+        mark.touch()
         return mark
 
 

@@ -22,7 +22,8 @@ def installed(home):
     (home / "reward-env").symlink_to(REPOSITORY / ".venv")
     python = client_only.create(home / "trainer")
     [packages] = home.glob("trainer/lib/python*/site-packages")
-    (others := home / "others").mkdir()
+    others = home / "others"
+    others.mkdir()
     for part in REPOSITORY.glob(".venv/lib/*/site-packages/*"):
         if not re.match("_?(.*reward_cluster|kernels|triton|trl)", part.name):
             (others / part.name).symlink_to(part)

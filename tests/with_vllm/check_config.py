@@ -31,6 +31,7 @@ def test_serve_run_starts_the_shipped_config(lone_env, tmp_path):
     }
     file = config_file(tmp_path, changes, packaged("serve_vllm.yaml"))
     words = [sys.executable, "-m", "ray.serve.scripts", "run", file]
+
     process = Program(words, lone_env, tmp_path / "log")
     try:
         process.wait_for("Serving tiny at revision")
@@ -40,4 +41,5 @@ def test_serve_run_starts_the_shipped_config(lone_env, tmp_path):
             assert "vLLM" in client.model().hardware
     finally:
         process.end(signal.SIGINT)
+
     assert [score.reward] == pytest.approx(plain_rewards(locate("tiny"), [Encoding(ids)]), abs=2e-4)

@@ -138,7 +138,8 @@ def test_a_quantized_checkpoint_matches_its_dequantized_weights(method, tmp_path
 
     source = save_random(tmp_path / "source", "LlamaConfig", WIDE)
     plain = changed(tmp_path / "plain", source, round_to_grid)
-    changed(folder := tmp_path / method, plain, quantize)
+    folder = tmp_path / method
+    changed(folder, plain, quantize)
     own = {"sym": True, "desc_act": False} if method == "gptq" else {"zero_point": True}
     settings = {"quant_method": method, "bits": 4, "group_size": GROUP_SIZE, **own}
     edit_config(folder, quantization_config=settings)

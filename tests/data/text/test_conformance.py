@@ -152,7 +152,8 @@ def find_outcome(encoder, name, model, kind, send, expected):
     if texts[0] is None:
         return "not expressible"
     try:
-        [encoding] = encoder.encode_all([sent := send()])
+        sent = send()
+        [encoding] = encoder.encode_all([sent])
     except InvalidInput as error:
         encoding = error
     if not isinstance(encoding, Encoding):

@@ -235,6 +235,7 @@ def test_no_parameter_becomes_part_of_a_description(name):
         ]
         if (prompt := prompt_of(name, ASKED, tools)) is None:
             continue
+
         chat, _ = converter_of(name).read_prompt(prompt)
         *before, asked = chat.messages
         assert [asked] == ASKED
@@ -244,6 +245,7 @@ def test_no_parameter_becomes_part_of_a_description(name):
             n_read += 1
         else:
             assert before[0]["content"].count("A forecast.") == len(tools)
+
     assert n_read >= 10
 
 

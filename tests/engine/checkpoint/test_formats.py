@@ -135,6 +135,7 @@ QUANTIZED = {
 def test_a_quantized_checkpoint_scores_as_its_values_times_their_scales(folder, tmp_path, kind):
     if kind != "block FP8":
         pytest.importorskip("compressed_tensors")
+
     stored = load_file(folder / "model.safetensors")
     exact = {}
     generator = torch.Generator().manual_seed(0)
@@ -152,10 +153,12 @@ def test_a_quantized_checkpoint_scores_as_its_values_times_their_scales(folder, 
             stored[f"{name}_shape"] = torch.tensor([rows, columns])
         else:
             stored[name] = values.to(torch.float8_e4m3fn)
+
     original = changed(tmp_path / "exact", folder, lambda weights: weights.update(exact))
     (folder / "model.safetensors").unlink()
     save_file(stored, folder / "model.safetensors", {"format": "pt"})
     edit_config(folder, quantization_config=QUANTIZED[kind])
+
     assert assert_scores_as(folder, original).info.forward == "packed"
     assert verify(EngineConfig(model=str(folder), max_tokens=64)).passed
 

@@ -126,15 +126,19 @@ def test_an_interrupted_download_is_reported_offline_and_completed_online(
 ):
     monkeypatch.setattr("cluster.engine.checkpoint.hub.PROGRESS_INTERVAL_S", 0)
     hub.commits[FIRST] = publish(random_checkpoint, tmp_path / "first")
+
     with caplog.at_level(logging.INFO, "cluster.engine.progress"):
         load(hub)
     assert f"Downloading {hub.name} at commit {FIRST}" in caplog.text
     assert f"MiB of {hub.name}" in caplog.text
+
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert load(hub).info.revision == FIRST
+
     next((tmp_path / "cache").rglob(SHARDS[1])).unlink()
     with pytest.raises(ModelRefused, match=f"download {SHARDS[1]}, .*: HF_HUB_OFFLINE is set"):
         load(hub)
+
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     assert load(hub).info.revision == FIRST
 

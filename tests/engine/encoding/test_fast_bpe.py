@@ -97,7 +97,8 @@ def encode(encoder, chats):
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS)
 def test_random_texts_get_the_same_ids(kind):
-    compare(backend := build_backend(kind), generate_texts(backend, 1000))
+    backend = build_backend(kind)
+    compare(backend, generate_texts(backend, 1000))
 
 
 @pytest.mark.thorough
@@ -144,7 +145,8 @@ def test_chats_with_added_tokens_markers_and_malformed_text_are_unchanged(kind):
     ],
 )
 def test_other_kinds_of_tokenizer_are_left_alone(part, value):
-    setattr(backend := build_backend("GPT-2"), part, value)
+    backend = build_backend("GPT-2")
+    setattr(backend, part, value)
     assert not build_encoder(backend).accelerate()
 
 

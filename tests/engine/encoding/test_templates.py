@@ -408,6 +408,7 @@ def test_golden_ids_of_the_real_llama_3_vocabulary(shared_data):
     backend = Converter(vocab_file=vocabulary, extra_special_tokens=names).converted()
     tokenizer = family(backend, TINY.chat_template, *LLAMA3[:2])
     encoder = encoder_for(tokenizer)
+
     user_ids = [128006, 882, 128007, 271, 3923, 374, 220, 17, 10, 17, 30, 128009]
     assistant_ids = [128006, 78191, 128007, 271, 19, 128009]
     assert encoder.encode(("What is 2+2?", "4")).input_ids.tolist() == [
@@ -415,7 +416,9 @@ def test_golden_ids_of_the_real_llama_3_vocabulary(shared_data):
         *user_ids,
         *assistant_ids,
     ]
+
     for row in json.loads((shared_data / "llmbar" / "natural.json").read_text())[:50]:
         assert outcome(encoder, tokenizer, [user(row["input"]), answer(row["output_1"])]) == "equal"
+
     tokenizer.chat_template = SOURCES["llama3_1"]
     assert outcome(encoder_for(tokenizer), tokenizer, CHAT) == "equal"

@@ -143,17 +143,22 @@ def test_rlhflow_gets_a_turn_for_each_step(model):
 
 def test_skywork_gets_each_line_tokenized_by_itself(model):
     scorer, tokenizer = model(SKYWORK)
-    question, response = pair = "Is it 3?\n\nSay. ", "1 and 2.\n\n So:\nyes <|eot_id|>."
+    question = "Is it 3?\n\nSay. "
+    response = "1 and 2.\n\n So:\nyes <|eot_id|>."
+    pair = (question, response)
+
     as_text = {"add_special_tokens": False, "split_special_tokens": True}
     ids = tokenizer.encode(f"{question}\n")
     ends = []
     for line in response.split("\n"):
         ids += tokenizer.encode(line, **as_text) + tokenizer.encode("\n", **as_text)
         ends.append(len(ids) - 1)
+
     chatml = (
         f"<|im_start|>user\n{question}<|im_end|>\n<|im_start|>assistant\n{response}<|im_end|>\n"
     )
     assert encode_ids(scorer, pair, chatml) == [ids] * 2
+
     sent = pickle.dumps(EncodedBatch.from_encodings(scorer.encode([pair])))
     [score] = scorer.score_encoded(pickle.loads(sent).encodings())
     assert [step.position for step in score.steps] == ends

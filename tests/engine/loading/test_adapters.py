@@ -253,9 +253,11 @@ def test_an_adapter_that_is_saved_again_is_loaded_again(tmp_path, random_checkpo
     }
     engine = load_engine(random_checkpoint, adapters=named)
     before = rewards_of_adapter(engine, "kind")
+
     edit_weights(tmp_path, lambda weights: [each.mul_(2) for each in weights.values()], WEIGHTS)
     again = engine.with_adapters(engine.config)
     alone = load_engine(tmp_path)
+
     assert engine.changed() == {"kind"}
     assert again.changed() == set()
     assert again.adapters["other"] is engine.adapters["other"]
@@ -265,6 +267,7 @@ def test_an_adapter_that_is_saved_again_is_loaded_again(tmp_path, random_checkpo
         != rewards_of_adapter(again, "kind")
         == rewards_of_adapter(alone)
     )
+
     old, new = (each.score(chats(each, "kind"))[0].revision for each in (engine, again))
     assert engine.info.adapters["kind"] == old != new == again.info.adapters["kind"]
     assert new == alone.info.revision

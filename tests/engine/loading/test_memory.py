@@ -36,11 +36,13 @@ def test_with_low_memory_weights_stay_in_bfloat16_and_rewards_are_equal(
         model = save_adapter(tmp_path, model, task_type="SEQ_CLS")
     elif kind == "ArmoRM":
         model = save_family(tmp_path / "model", model, FAMILIES[kind])
+
     roomy = load_engine(model, **SETTINGS)
     monkeypatch.setattr(
         "cluster.engine.loading.memory.read_free_bytes", lambda _: int(1.5 * stored_bytes)
     )
     tight = load_engine(model, **SETTINGS)
+
     assert held_bytes(tight) < 1.1 * stored_bytes < 2 * stored_bytes <= held_bytes(roomy)
     assert tight.info == roomy.info
     encodings = roomy.encoder.encode_all(CHATS)
@@ -106,6 +108,7 @@ def test_a_row_count_is_probed_on_first_use_and_skipped_if_it_differs(
     monkeypatch.setattr(invariance.probing, "linear", differs_at_1024)
     engine = load_engine(random_checkpoint, **SETTINGS)
     assert not {1024, 1152} & set(probed)
+
     embedding = engine.model.module.get_input_embeddings()
     embedding.register_forward_pre_hook(lambda _, ids: computed.append(ids[0].numel()))
     for expected_probes in ({1024, 1152}, set()):

@@ -89,7 +89,11 @@ def test_a_model_that_cannot_be_captured_runs_without_graphs(random_checkpoint, 
 @pytest.mark.slow
 def test_layers_compile_once_before_capture_and_give_the_same_rewards(random_checkpoint):
     """No row count equals a layer's width, or the compiler would assume that it always does."""
-    calls = [group(1, 700, 20), group(2, 50, 90), group(5, 20, 60)]
+    calls = [
+        group(n=1, prompt=700, response=20),
+        group(n=2, prompt=50, response=90),
+        group(n=5, prompt=20, response=60),
+    ]
     seen = Mock()
 
     def compiler(graph, inputs):
@@ -112,7 +116,7 @@ def test_layers_compile_once_before_capture_and_give_the_same_rewards(random_che
 @pytest.mark.slow
 def test_the_real_compiler_gives_the_rewards_of_plain_transformers(smallest_checkpoint):
     settings = {"dtype": "float32", "numerics": "fast"}
-    call = group(2, 50, 90)
+    call = group(n=2, prompt=50, response=90)
     compiled = load_engine(smallest_checkpoint, layers="compiled", **settings)
     reference = load_engine(smallest_checkpoint, **settings | {"numerics": "reference"})
     assert "compiled" in compiled.info.execution_plan

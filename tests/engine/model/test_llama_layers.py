@@ -60,7 +60,7 @@ def tuned(family="Llama", numerics="fast", layers="auto"):
 
 def chats():
     rng = np.random.default_rng(0)
-    prompt = rng.integers(0, 290, 50, dtype=np.int32)
+    prompt = rng.integers(0, 290, size=50, dtype=np.int32)
     own = [rng.integers(0, 290, n, dtype=np.int32) for n in (1, 30, 70, 200)]
     shared = [Encoding(np.concatenate([prompt, x]), 50) for x in own]
     return [*shared, *(Encoding(x) for x in own), shared[1]]
@@ -126,6 +126,7 @@ def test_a_long_batch_runs_its_row_wise_steps_in_pieces_with_the_same_bits(
     configure_layers(model, 2048, "model")
     if not model.row_sizes or model.row_sizes[0] > 256:
         pytest.skip("small matmuls are not batch-invariant on this device")
+
     seen = []
     run_mlp = LlamaLayers._run_mlp
     with torch.inference_mode():
@@ -135,6 +136,7 @@ def test_a_long_batch_runs_its_row_wise_steps_in_pieces_with_the_same_bits(
             LlamaLayers, "_run_mlp", lambda *args: seen.append(len(args[-1])) or run_mlp(*args)
         )
         assert torch.equal(model.compute_pooled(batch), whole)
+
     assert max(seen) == model.row_sizes[0]
 
 
@@ -163,6 +165,7 @@ def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
             return forward(x)
 
         monkeypatch.setattr(matmul, "forward", counted)
+
     with torch.inference_mode():
         model(
             pack(
@@ -170,6 +173,7 @@ def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
                 "invariant",
             )
         )
+
     assert set(sizes[:5]) == {sizes[0]}
     assert sizes[0] >= 700
     assert set(sizes[5:]) == {model.row_sizes[0]}
@@ -236,10 +240,12 @@ def test_merged_weights_are_held_once_and_follow_updates_and_sleep(family, stora
             every = [
                 build_fused_layers(module, name) for name in (*list_kernel_choices(module), "torch")
             ]
+
         held = {x.untyped_storage().data_ptr() for x in list_tensors(module)}
         for matmul in (matmul for layers in every for matmul in layers.list_matmuls()):
             assert {x.untyped_storage().data_ptr() for x in list_tensors(matmul)} <= held
         torch.testing.assert_close(unfused(module), expected, atol=1e-4, rtol=0)
+
         for name, tensor in module.state_dict().items():
             if tensor.is_floating_point() and "_proj" in name:
                 tensor.mul_(0.5)
@@ -248,6 +254,7 @@ def test_merged_weights_are_held_once_and_follow_updates_and_sleep(family, stora
         memory = HostMemory(list_tensors(module))
         memory.offload()
         memory.restore()
+
         assert not torch.allclose(unfused(module), expected, atol=0.1)
         for layers in every:
             torch.testing.assert_close(fused(layers), unfused(module), atol=1e-4, rtol=0)

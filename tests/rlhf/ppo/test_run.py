@@ -122,9 +122,11 @@ def test_a_service_with_group_rewards_gets_the_responses_to_each_prompt_as_a_gro
     recording = Mock(**{"score.remote": remote})
     rewards = {"model": {"model": True}, "brief": {"rule": {"relative_length": "answer"}}}
     plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
+
     run.run_ppo(parse_config(PpoRun, settings | {"ppo": PPO | {"steps": 1}}), recording, plan=plan)
     assert [groups for _, groups in sent] == [[0, 0, 1, 1]] * 3
     assert all(chats[0][0] == chats[1][0] != chats[2][0] for chats, _ in sent)
+
     single = parse_config(PpoRun, settings | {"ppo": PPO | {"sampling": {"n": 1}}})
     with pytest.raises(ConfigError, match="is 1; set it to at least 2"):
         run.run_ppo(single, recording, plan=plan)
@@ -219,10 +221,12 @@ def test_the_example_trains_on_a_model_a_rule_and_a_judge(settings, configure, m
 
     monkeypatch.setattr("cluster.serving.deployment.local_cluster.local_service", on_the_shared_ray)
     example = str(Path(__file__).parents[3] / "ops/examples/several_rewards.py")
+
     with ThreadingHTTPServer(("127.0.0.1", 0), runpy.run_path(example)["Judge"]) as judge:
         monkeypatch.setattr("http.server.ThreadingHTTPServer", lambda *_: judge)
         runpy.run_path(example)["main"](**settings | {"ppo": PPO | {"steps": 1}})
         judge.shutdown()
+
     [row], _ = result(settings["out"])
     quality, brevity, style = (row[f"reward/{name}"] for name in ("quality", "brevity", "style"))
     assert row["failed"] == 0 <= brevity <= 1 <= style <= 10
@@ -250,12 +254,14 @@ def test_both_the_raw_and_the_transformed_reward_are_logged(settings, client, un
 def test_the_control_learns_from_the_same_responses_with_their_rewards_shuffled(settings, client):
     grpo = PPO | {"steps": 1, "advantage_estimator": "grpo", "bf16": True}
     config = parse_config(PpoRun, settings | {"ppo": grpo, "control": True})
+
     with (
         patch.object(run, "draw", DRAW),
         patch.object(run, "local_service", return_value=nullcontext(client)) as service,
         patch.object(Learner, "update", autospec=True, side_effect=Learner.update) as update,
     ):
         [report] = train_ppo(config)
+
     assert service.call_args.args[0].engine == config.reward
     (responses, rewards), (same, shuffled) = (call.args[1:3] for call in update.call_args_list)
     assert responses == same

@@ -32,7 +32,8 @@ def build(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     library = folder / "libcuda.so.1"
     sources = sorted(Path(__file__).parent.glob("*.c"))
-    compile_library(without_stubs := folder / "without_stubs.so", sources)
+    without_stubs = folder / "without_stubs.so"
+    compile_library(without_stubs, sources)
     called = list_cuda_functions(
         "--undefined-only", *(SITE / f"torch/lib/lib{name}.so" for name in TORCH_LIBRARIES)
     )

@@ -21,7 +21,8 @@ REWARDS = {
 @pytest.fixture(scope="module")
 def service(tmp_path_factory):
     changes = {"args.rewards": REWARDS, "args.engine.max_tokens": MAX_TOKENS}
-    log = (folder := tmp_path_factory.mktemp("grpo")) / "sandbox.log"
+    folder = tmp_path_factory.mktemp("grpo")
+    log = folder / "sandbox.log"
     with patch.dict(os.environ, SANDBOX_LOG=str(log)), serving(folder, changes) as service:
         yield service
 

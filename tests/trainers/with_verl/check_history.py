@@ -21,12 +21,14 @@ def test_the_history_equals_the_log(tmp_path):
         run = Run(service, "history")
         log = run.start_verl(GRPO, NAME, steps=2).finish().program.log
         service.stop()
+
     with serving(tmp_path, changes) as service:
         run.service = service
         log += run.start_verl(GRPO, NAME, steps=4).finish().program.log
         until(is_complete)
         status = service.get("/v1/status")
     (tmp_path / "status.json").write_text(json.dumps(status))
+
     assert [each["job"] for each in status["runs"]] == ["my-run"]
     check_curve(status["runs"], log, " step:", "critic/score/mean:", count(run.read_samples()))
     validated = count(run.read_samples("validation"))

@@ -36,7 +36,8 @@ def measure_gain(service, estimator, seed):
     run = Run(service, f"{estimator}-{seed}", seed=seed)
     run.start_verl(GRPO, *options, steps=STEPS).finish().check(batch_size=4 * N_RESPONSES)
     curve = [mean(row["score"] for row in rows) for rows in run.read_samples().values()]
-    first, last = mean(curve[:3]), mean(curve[-3:])
+    first = mean(curve[:3])
+    last = mean(curve[-3:])
     print(f"{run.folder.name}: the mean reward went from {first:.2f} to {last:.2f}")
     return last - first
 

@@ -62,16 +62,21 @@ def test_submitted_beside_a_job_with_other_rewards(tmp_path, env):
     words = f"""start --block --head --port={port} --dashboard-port={dashboard} --num-cpus=32
         --num-gpus=1 --object-store-memory={2**28} --min-worker-port=0 --max-worker-port=0
         --dashboard-agent-listen-port={free_port()}""".split()
+
     with ExitStack() as stack:
         stack.enter_context(ray_node(words, env, tmp_path / "ray.log", ["python", *RAY[1:]]))
         env = env | {"RAY_API_SERVER_ADDRESS": f"http://127.0.0.1:{dashboard}"}
         line = f"ray job submit --working-dir . -- {RUN} rewards.yaml -- python train.py"
         other = stack.enter_context(Job(tmp_path / "other", FUNCTION, 5).launched(line, env))
+
         verl = JobRun(tmp_path, stack, script("Ray jobs"), env).start_verl(GRPO)
         assert other.ask("on_each_node(hook)") == [5]
+
         verl.program.wait_for("on this Ray cluster: quality")
         assert other.ask("on_each_node(hook)") == [5]
+
         verl.finish().check(share, validated=[0, 2])
         assert other.ask("on_each_node(hook)") == [5]
+
         other.tell("os._exit(0)")
         assert other.program.wait() == 0

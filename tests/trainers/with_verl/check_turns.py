@@ -42,7 +42,8 @@ HH_RLHF = REPOSITORY.parent / "shared/data/hh-rlhf/harmless-base-test.jsonl.gz"
 
 @pytest.fixture
 def create_run(tmp_path):
-    (home := tmp_path / "home").mkdir()
+    home = tmp_path / "home"
+    home.mkdir()
     with under_run.installed(home) as env, ExitStack() as stack:
 
         def create(config, line=LINE, **policy):
@@ -109,20 +110,24 @@ def test_ppo_on_chats_with_the_model_as_the_whole_reward(create_run):
     )
     firsts = (chat.split("\n\n")[1].removeprefix("Human: ").strip() for chat in chats)
     questions = (text for text in firsts if text.isascii() and 0 < len(text) < 100)
+
     model = f"{under_run.TINY} --engine.max-tokens {MAX_TOKENS}"
     run = create_run({}, re.sub(r"sfairXC/\S+", model, CHAT_LINE), words=["<think>A", "<think>B"])
     source = {"data_source": "Dahoas/full-hh-rlhf"}
     edit_prompts(run, lambda _: source | {"prompt": [{"role": "user", "content": next(questions)}]})
     script = [*PLAIN_GRPO, *PPO_SIZES, "algorithm.adv_estimator=gae", f"{POLICY}.rollout.n=1"]
     script.append(f"critic.model.path={run.folder}/policy")
+
     run.pause_at("start", 1)
     run.start_verl(script, *OWN_RAY, "data.max_prompt_length=128")
     with run.paused("start"):
         assert is_asleep(run)
+
     with run.paused(1):
         processes = list_processes(run.program.out.parent)
         [replica] = [each for each in processes if ":Replica" in str(each.info)]
         replica.kill()
+
     rows = run.finish().check(score_chat, validated=[0, 2])
     assert {classify_chat(row) for row in rows} == {"unfinished", "overlong", "scored"}
 
@@ -173,6 +178,7 @@ def test_an_agent_loop_with_tools_an_image_a_column_and_a_pairwise_judge(create_
         "trainer.val_before_train=false",
     ]
     template = distribution("trl").locate_file("trl/chat_templates/qwen2_5.jinja").read_text()
+
     with judge_server() as judge:
         judge.replies = [said("Better: 1")]
         pairwise = {"url": judge.url, "model": "judge", "compare": "ring"}
@@ -184,7 +190,9 @@ def test_an_agent_loop_with_tools_an_image_a_column_and_a_pairwise_judge(create_
         config = {"engine": TINY, "rewards": rewards, "total": {"group_size": 4}}
         run = create_run(config, words=tools.CALLS, template=template)
         edit_prompts(run, lambda row: row | {"hints": [0, 3]})
+
         run.start_verl(PLAIN_GRPO, *OWN_RAY, *tools.TOOL_LOOP, *script, WHOLE).finish()
+
     episodes = defaultdict(list)
     for row in (row for rows in run.read_samples().values() for row in rows):
         episodes[row["uid"][:-2]].append(row)
