@@ -120,7 +120,8 @@ def test_other_deployments_scale_as_under_serves_default_policy(name, running, r
 
 
 def test_an_outage_keeps_the_last_target_and_is_logged_once(monkeypatch):
-    monkeypatch.setattr("cluster.serving.autoscaling.policy.logger", logger := Mock())
+    logger = Mock()
+    monkeypatch.setattr("cluster.serving.autoscaling.policy.logger", logger)
     policy = TokenPolicy()
     for outage in ({"running": (A, B)}, {"now": 99}, {"running": ()}):
         assert target(policy, report(10)) == 1
@@ -133,7 +134,8 @@ def test_an_outage_keeps_the_last_target_and_is_logged_once(monkeypatch):
 
 
 def test_each_change_of_the_target_is_logged_once_with_its_reason(monkeypatch):
-    monkeypatch.setattr("cluster.serving.autoscaling.policy.logger", logger := Mock())
+    logger = Mock()
+    monkeypatch.setattr("cluster.serving.autoscaling.policy.logger", logger)
     policy = TokenPolicy(tokens_per_s=100)
     for current in (2, 2, 4, 4):  # Serve makes the change after its delay.
         assert target(policy, report(2000), current) == 4

@@ -25,7 +25,17 @@ def steps(*pauses, start=0.0):
     """Return bursts with 100 s of work that wait 20 s, with `pauses` between them."""
     bursts = []
     for i, pause in enumerate((0, *pauses)):
-        bursts.append(Burst(i, start + pause, start + pause + 20, 4000, 0, 100, 20))
+        bursts.append(
+            Burst(
+                number=i,
+                start=start + pause,
+                end=start + pause + 20,
+                tokens=4000,
+                pending_tokens=0,
+                work_s=100,
+                waited_s=20,
+            )
+        )
         start = bursts[-1].end
     return bursts
 
@@ -33,7 +43,9 @@ def steps(*pauses, start=0.0):
 def observe(history, now, bursts, forward_s=0.0):
     """Report the `bursts` by (batcher, job), from only the batchers that they name."""
     batchers = {batcher: forward_s for batcher, _ in bursts}
-    history.observe_reports(Reports(QueueLoad(0, 1, 0), False, 1, batchers, bursts), now)
+    load = QueueLoad(waiting_tokens=0, tokens_per_s=1, busy_replicas=0)
+    reports = Reports(load, on_cpu=False, gpus=1, forward_s=batchers, bursts=bursts)
+    history.observe_reports(reports, now)
 
 
 def test_a_burst_ends_after_a_quiet_time_and_waits_only_while_work_is_queued():
@@ -45,10 +57,12 @@ def test_a_burst_ends_after_a_quiet_time_and_waits_only_while_work_is_queued():
     log.end_call("a", 10, work_s=3, now=42)
     log.begin_call("a", 5, now=51)
     log.end_call("a", 5, work_s=1, now=52)
+
     assert log.get_latest(60) == {
-        "a": Burst(0, 0, 52, tokens=15, work_s=4, waited_s=39, streamed_s=12),
-        "b": Burst(0, 2, 60, tokens=7, pending_tokens=7, waited_s=38),
+        "a": Burst(number=0, start=0, end=52, tokens=15, work_s=4, waited_s=39, streamed_s=12),
+        "b": Burst(number=0, start=2, end=60, tokens=7, pending_tokens=7, waited_s=38),
     }
+
     for job in "ab":
         log.begin_call(job, 1, now=62)
     assert [burst.number for burst in log.get_latest(62).values()] == [1, 0]
@@ -94,7 +108,11 @@ def test_a_rhythm_needs_mostly_similar_pauses(pauses, period_s):
 
 def test_minor_bursts_are_not_steps_but_extend_their_tail():
     bursts = steps(600, 600, 600)
-    minor = [Burst(0, b.end + s, b.end + s, 10) for b in bursts for s in (30, 60, 580)]
+    minor = [
+        Burst(number=0, start=b.end + s, end=b.end + s, tokens=10)
+        for b in bursts
+        for s in (30, 60, 580)
+    ]
     job = make_forecast(bursts + minor)
     assert job.rhythm.period_s == 620
     assert job.rhythm.pause_s == 600
@@ -104,7 +122,8 @@ def test_minor_bursts_are_not_steps_but_extend_their_tail():
 
 def test_outages_do_not_hold_replicas_in_later_pauses():
     bursts = steps(150, 7200, 150, 150, 10_000, 150, 150, 150)
-    rhythm = make_forecast([*bursts, Burst(0, 5000, 5000, 10)]).rhythm
+    minor = Burst(number=0, start=5000, end=5000, tokens=10)
+    rhythm = make_forecast([*bursts, minor]).rhythm
     assert rhythm.max_pause_s == 255
     assert rhythm.tail_s == 0
 
@@ -117,9 +136,19 @@ def test_the_record_of_an_earlier_release_is_restored():
     history.observe_replicas(1, 0, now=1298)  # Serve is still recovering this replica.
     history.restore({"jobs": jobs, "starts": [70], "usage": usage, "forward_s": {"x": 300}})
     history.observe_replicas(1, 1, now=1300)
+
     summary = summarize(history, 1, "why", 1, now=1300)
     assert summary.start_s == 70
-    assert summary.jobs == {"a": JobSummary(620, 560, 20, 60, 902, 300)}
+    assert summary.jobs == {
+        "a": JobSummary(
+            period_s=620,
+            next_burst_s=560,
+            last_waited_s=20,
+            waited_s=60,
+            gpu_s_held=902,
+            gpu_s_used=300,
+        )
+    }
 
 
 def test_the_parts_of_a_step_on_several_batchers_are_one_step():
@@ -173,7 +202,8 @@ def test_the_start_time_is_that_of_a_scale_ups_slowest_replica_without_one_outli
             (3, 2, 20),
             (3, 3, slowest_s - 20),
         ):
-            timer.observe(target, running, now := now + later_s)
+            now += later_s
+            timer.observe(target, running, now)
         assert timer.start_s == expected_s
 
 
@@ -182,8 +212,9 @@ def test_a_start_that_is_cancelled_late_raises_the_estimate():
     for target, now, expected_s in ((1, 0, 60), (0, 10, 60), (1, 20, 60), (0, 220, 200)):
         timer.observe(target, 0, now)
         assert timer.start_s == expected_s
-    timer.observe(1, 0, 300)
-    timer.observe(1, 1, 330)
+
+    timer.observe(target=1, running=0, now=300)
+    timer.observe(target=1, running=1, now=330)
     assert timer.start_s == 30
 
 
@@ -210,22 +241,42 @@ def test_a_step_whose_end_was_missed_does_not_stay_in_progress():
 
 
 def test_the_summary_counts_each_report_once_and_survives_a_restart():
+    gpus_per_replica = 2
+    n_replicas = 5
+    elapsed_s = 1240  # From the end of the first burst to the end of the last.
     history = History()
     for i, burst in enumerate(steps(600, 600), 1):
         for lag_s in (1, 0, 2):
             late = replace(burst, start=burst.start + lag_s, end=burst.end + lag_s)
             observe(history, late.end, {("x", "a"): late}, forward_s=100 * i)
-        history.observe_replicas(5, 5, burst.end)
+        history.observe_replicas(n_replicas, n_replicas, burst.end)
+
     restored = History()
     restored.restore(json.loads(json.dumps(history.to_record())))
-    summary = summarize(restored, 5, "why", gpus_per_replica=2, now=1300)
-    assert summary.jobs == {"a": JobSummary(620, 560, 20, 60, 2 * 5 * 1240, 600)}
-    assert summary.gpu_s_held == 2 * 5 * 1240
+    summary = summarize(restored, n_replicas, "why", gpus_per_replica, now=1300)
+
+    gpu_s_held = gpus_per_replica * n_replicas * elapsed_s
+    assert summary.jobs == {
+        "a": JobSummary(
+            period_s=620,
+            next_burst_s=560,
+            last_waited_s=20,
+            waited_s=60,
+            gpu_s_held=gpu_s_held,
+            gpu_s_used=600,
+        )
+    }
+    assert summary.gpu_s_held == gpu_s_held
     assert summary.gpu_s_used == 600
-    record_summary(summary, sink := Mock())
+
+    sink = Mock()
+    record_summary(summary, sink)
     assert tuple(call.args[0] for call in sink.record.call_args_list) == AUTOSCALING_METRICS
-    assert summarize(restored, 5, "why", 2, now=2400).jobs["a"].next_burst_s is None
-    assert summarize(restored, 5, "why", 2, now=2600).jobs == {}
+
+    overdue = summarize(restored, n_replicas, "why", gpus_per_replica, now=2400)
+    assert overdue.jobs["a"].next_burst_s is None
+    forgotten = summarize(restored, n_replicas, "why", gpus_per_replica, now=2600)
+    assert forgotten.jobs == {}
 
 
 @pytest.mark.parametrize(
@@ -247,8 +298,14 @@ def test_the_gpus_of_a_trainer_that_has_exited_are_taken_only_for_queued_work():
         running = min(5, 8 - held)
         gpus.observe(8, held, 8 - held - running, now)
         replicas = Replicas(5, running, (), 60, gpus.find_room(1, running))
-        load = QueueLoad(backlog_s, 1, 0)
-        settings = Settings(25, 5, 8, 10, 300)
+        load = QueueLoad(waiting_tokens=backlog_s, tokens_per_s=1, busy_replicas=0)
+        settings = Settings(
+            acceptable_wait_s=25,
+            target_drain_s=5,
+            max_replicas=8,
+            upscale_delay_s=10,
+            downscale_delay_s=300,
+        )
         return decide(now, load, {}, replicas, settings, Reaction(5)).target
 
     gpus = SpareGpus()
@@ -256,6 +313,7 @@ def test_the_gpus_of_a_trainer_that_has_exited_are_taken_only_for_queued_work():
     assert target(held=0, now=10) == 2
     assert target(held=0, now=20, backlog_s=25) == 5
     assert target(held=0, now=RESTART_S + 1) == 5
+
     gpus.observe(8, held=6, free=1.5, now=2 * RESTART_S)
     assert gpus.find_room(1, n_running=1).replicas == 4
 

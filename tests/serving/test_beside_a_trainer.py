@@ -122,8 +122,10 @@ def test_the_service_stays_asleep_when_its_processes_are_replaced(trainer):
 def test_http_sleep_routes_match_vllm_and_errors_mention_sleep(trainer, http):
     for level in ("3", "deep", "9" * 5000):
         assert http.post(f"/sleep?level={level}").json()["error"]["code"] == "invalid_input"
+
     assert http.post("/sleep?level=2").status_code == http.get("/readyz").status_code == 200
     assert http.get("/is_sleeping").json() == {"is_sleeping": True}
+
     waiting = trainer.client.score.remote([[7] * 1900])
     check_waiting([waiting])
     long = {"conversations": [{"ids": [i] * 300} for i in range(1, 5)]}
@@ -132,6 +134,7 @@ def test_http_sleep_routes_match_vllm_and_errors_mention_sleep(trainer, http):
         error = http.post("/v1/score", json=body).json()["results"][0]["error"]
         assert error["code"] == code
         assert "the application is asleep" in error["message"]
+
     assert http.post("/wake_up").status_code == 200
     assert http.get("/is_sleeping").json() == {"is_sleeping": False}
     assert ray.get(waiting)[0].revision in revisions()

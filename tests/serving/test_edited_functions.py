@@ -92,15 +92,19 @@ def service(ray_cluster, http_port, byte_tokenizer, tmp_path_factory):
 def test_only_serve_takes_an_edit(service, caplog):
     models = list_replicas("Replica")
     before = service.list_rewards()
+
     assert "SyntaxError" in service.serve("(", status=2)
-    for name in (killed := list_replicas("Rewards")):
+    killed = list_replicas("Rewards")
+    for name in killed:
         ray.kill(find_serve_actor(name))
     until(lambda: len(list_replicas("Rewards") - killed) == 2)
     assert service.list_rewards() == before
+
     for hook in (HookService(service.url), HookService(app=APP)):
         trl.reward_func(hook.score)(["Q"], ["A"])
     assert caplog.text.count(f"an earlier version of {service.file}") == 2
     until(lambda: "an earlier version of" in service.read_status())
+
     service.serve(20)
     assert service.list_rewards() == {20}
     assert list_replicas("Replica") == models
@@ -110,7 +114,8 @@ def test_only_serve_takes_an_edit(service, caplog):
 def test_an_outage_is_named_and_its_call_gets_one_version(service, caplog, monkeypatch):
     monkeypatch.setattr(wait_log, "FIRST_WARNING_S", 0)
     monkeypatch.setattr(wait_log, "WARNING_INTERVAL_S", 1)
-    (down := service.folder / "reward.py.down").touch()
+    down = service.folder / "reward.py.down"
+    down.touch()
     with ThreadPoolExecutor(1) as pool:
         try:
             call = pool.submit(HookService(service.url).score, [CHAT, SANDBOX])
@@ -127,17 +132,22 @@ def test_a_run_does_not_mix_versions(service, tmp_path):
     def interrupt(row):
         raise KeyboardInterrupt
 
-    (source := tmp_path / "in.jsonl").write_text('{"prompt": "Q", "response": "A"}\n')
+    source = tmp_path / "in.jsonl"
+    source.write_text('{"prompt": "Q", "response": "A"}\n')
     arguments = str(source), tmp_path / "out.jsonl"
     with pytest.raises(KeyboardInterrupt):
         annotate_file(*arguments, app=APP, on_row=interrupt)
-    (running := UrlScorer(service.url, None, 600))([CHAT])
+    running = UrlScorer(service.url, None, 600)
+    running([CHAT])
+
     service.serve(40)
     with pytest.raises(ConfigError, match="the code of the reward 'own'"):
         running([CHAT])
     with pytest.raises(ConfigError, match="another version of the reward function 'own'"):
         annotate_file(*arguments, app=APP)
-    manifest = json.loads((file := tmp_path / "out.jsonl.parts/made_from.json").read_text())
+
+    file = tmp_path / "out.jsonl.parts/made_from.json"
+    manifest = json.loads(file.read_text())
     del manifest["function_code"]
     file.write_text(json.dumps(manifest))
     assert annotate_file(*arguments, app=APP).n_rows == 1
@@ -145,8 +155,10 @@ def test_a_run_does_not_mix_versions(service, tmp_path):
 
 def test_rescore_repeats_a_function_and_warns_about_derived_inputs(service, tmp_path):
     def rescore(row):
-        (source := tmp_path / "in.jsonl").write_text(json.dumps(row))
-        opinion = rescore_file(str(source), out := tmp_path / "out.jsonl", url=service.url)
+        source = tmp_path / "in.jsonl"
+        source.write_text(json.dumps(row))
+        out = tmp_path / "out.jsonl"
+        opinion = rescore_file(str(source), out, url=service.url)
         return json.loads(out.read_text())["other_rewards"], "\n".join(opinion.lines())
 
     def find_files():
@@ -159,8 +171,10 @@ def test_rescore_repeats_a_function_and_warns_about_derived_inputs(service, tmp_
     until(find_files)
     row = json.loads(find_files()[0].read_text())
     assert rescore(row)[0] == rewards
+
     row["reward_components"][1]["own"]["value"] += 1
     assert "'own' gave 1 response another reward" in rescore(row)[1]
+
     del row["trainer_values"]
     found, report = rescore(row)
     assert found[0] == rewards[0]

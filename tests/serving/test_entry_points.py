@@ -142,22 +142,28 @@ def test_the_models_template_reads_text_for_every_consumer(deploy_app, tmp_path)
         {"additional_special_tokens": ["<|turn|>", "<|text|>", "<|done|>"]}
     )
     tokenizer.chat_template = OWN_TEMPLATE
+
     opening = [user("Hi"), answer("Hello."), user("Go on.")]
     chats = [ChatWithTools([*opening, answer("More." * n)]) for n in (1, 2, 4)]
     texts = [render(tokenizer, chat) for chat in chats]
     expected = [expect(tokenizer, chat) for chat in chats]
     url = deploy_app({"model": save_model(tmp_path, tokenizer), "bos": "template"})
+
     with client_of(APP) as actor:
         scores = get(actor.score.remote(texts, per_turn=True, transforms=["centre"], step=1))
         assert [*map(split, scores)] == expected
+
         alone = get(actor.score.remote(texts, rewards=["seen"]))
         assert [score.reward for score in alone] == [seen for _, seen in expected]
+
         until(lambda: any(1 in steps for steps in snapshot(APP, 60.0).jobs.values()))
     [step] = [steps[1] for steps in snapshot(APP, 60.0).jobs.values() if 1 in steps]
+
     first_turn, _ = expect(tokenizer, ChatWithTools(opening[:2]))
     assert [score.turn_rewards for score in scores] == [(first_turn, r) for r, _ in expected]
     totals = [sum(pair) for pair in expected]
     assert step["reward"].by_length == pytest.approx(np.corrcoef(totals, (1, 2, 4))[0, 1])
     centred = [total - sum(totals) / 3 for total in totals]
     assert [score.transformed_reward for score in scores] == pytest.approx(centred)
+
     assert [*map(split, HttpClient(url).score(texts))] == expected

@@ -48,7 +48,8 @@ def write_config(folder, model, port, **judge_settings):
     reward["engine"]["model"] = "tiny"
     judge["engine"]["model"] = str(model)
     reward["rewards"]["rubric"]["judge"] |= judge_settings
-    (path := folder / "config.yaml").write_text(yaml.safe_dump(config))
+    path = folder / "config.yaml"
+    path.write_text(yaml.safe_dump(config))
     return path
 
 
@@ -66,12 +67,14 @@ def test_both_clients_get_the_verdicts_of_an_engine_in_this_process(model, lone_
     port = free_port()
     engine = load_engine(model, head="judge")
     arguments = ["run", write_config(tmp_path, model, port)]
+
     with started(arguments, lone_env, tmp_path / "log", says="Submitted deploy", program=SERVE):
         env = lone_env | {"RAY_ADDRESS": find_ray_address(lone_env["RAY_TMPDIR"])}
         over_ray = json.loads(python("-c", TRAINER, env=env).splitlines()[-1])
         with HttpClient(f"http://127.0.0.1:{port}", patience_s=TEST_TIMEOUT_S) as client:
             over_http = client.score(CHATS, **OPTIONS)
             [single] = client.score(CHATS[:1], fields=OPTIONS["fields"][:1])
+
             usage = {}
             url = f"{client.url}/v1/status"
 
@@ -80,9 +83,11 @@ def test_both_clients_get_the_verdicts_of_an_engine_in_this_process(model, lone_
                 return "judge" in usage
 
             until(has_usage)
+
     assert usage["judge"]["is_judge"]
     assert sorted(usage["judge"]["rewards"]) == ["ranking", "rubric"]
     assert usage["judge"]["gpu_s_used"][-1] > 0
+
     for name, settings in {
         "rubric": {"criteria": "rubrics"},
         "ranking": {"compare": "ring"},
@@ -92,6 +97,7 @@ def test_both_clients_get_the_verdicts_of_an_engine_in_this_process(model, lone_
         )
         assert [row[name] for row in over_ray] == [each.value for each in expected]
         assert [s.components[name].parts for s in over_http] == [each.parts for each in expected]
+
     assert "sends single samples" in single.message
 
 
@@ -118,7 +124,8 @@ def test_a_model_that_writes_a_tag_first_stops_the_deployment(model, lone_env, t
 
 
 def test_a_judge_s_application_is_no_reward_model(model, tmp_path):
-    config = yaml.safe_load((path := write_config(tmp_path, model, 8000)).read_text())
+    path = write_config(tmp_path, model, 8000)
+    config = yaml.safe_load(path.read_text())
     config["applications"][0]["args"]["rewards"]["second"] = {"app": "judge"}
     path.write_text(yaml.safe_dump(config))
     with pytest.raises(ConfigError, match=r"rewards\.second: a model with `head: judge`"):

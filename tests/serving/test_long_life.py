@@ -89,7 +89,8 @@ def test_only_the_setting_keeps_replicas_and_jobs_from_leaving_series(
             if serve_counters:
                 until(lambda worker_id=worker_id: len(list_lasting_series(worker_id)) > 20)
             else:
-                assert len(left := list_lasting_series(worker_id)) <= 4, left
+                left = list_lasting_series(worker_id)
+                assert len(left) <= 4, left
 
 
 def test_only_the_logs_of_our_exited_processes_are_deleted(ray_cluster, configure):
@@ -105,19 +106,22 @@ def test_only_the_logs_of_our_exited_processes_are_deleted(ray_cluster, configur
     foreign = ray.remote(num_cpus=0)(type("Foreign", (), {})).remote()
     foreign_process, foreign_id = identify(foreign)
     ray.kill(foreign)
+
     with deployed(configure(), "logs", {}):
         with client_of("logs") as client:
-            (client_process, client_id), (process, replica_id) = map(
-                identify, (client, find_replica("logs"))
-            )
+            client_process, client_id = identify(client)
+            process, replica_id = identify(find_replica("logs"))
         psutil.wait_procs([client_process, foreign_process], TEST_TIMEOUT_S)
         before = list_logs()
+
         delete_oldest_logs(session, node, n_kept=1000)
         assert before <= list_logs()
+
         delete_oldest_logs(session, node, n_kept=0)
         assert select(before, client_id)
         assert not select(list_logs(), client_id)
         assert select(list_logs(), foreign_id, replica_id) == select(before, foreign_id, replica_id)
+
     psutil.wait_procs([process], TEST_TIMEOUT_S)
     assert select(list_logs(), "replica_logs_Replica")
     delete_oldest_logs(session, node, n_kept=0)
@@ -157,6 +161,7 @@ def test_the_named_actor_exits_only_once_serve_confirms_that_the_application_is_
         get(named.__ray_call__.remote(miss_all_heartbeats))
         until(lambda: get(named.__ray_call__.remote(count_checks)) > 3)
         assert get(named.rewards.remote([[7, 7]]))[1] == [None]
+
     until(has_exited)
 
 

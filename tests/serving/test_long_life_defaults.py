@@ -61,10 +61,12 @@ def test_a_new_worker_deletes_no_log_of_another_node_or_of_a_reused_pid(tmp_path
     logs = [tmp_path / "logs" / name for name in names]
     for log in logs:
         log.touch()
+
     start_worker("here", "aa")
     start_worker("there", "bb")
     monkeypatch.setattr(worker_logs.psutil, "pid_exists", lambda _: False)
     start_worker("here", "cc")
+
     assert [log.exists() for log in logs] == [False, True, True]
 
 

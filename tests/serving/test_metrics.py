@@ -102,7 +102,7 @@ def test_the_distribution_covers_8192_rewards_and_is_updated_once_a_second(sink,
         rewards = rng.normal(size=n).tolist()
         last = (seen + rewards)[-8192:]
         for batch in (rewards, [100.0]):  # the second comes too soon to show
-            serving.record_batch_scored(1, 0.0, 0.1, batch)
+            serving.record_batch_scored(tokens=1, queue_s=0.0, forward_s=0.1, rewards=batch)
             seen += batch
         found = serving.totals.rewards.n, *(exported[k] for k in ("mean", "std", "quantile 0.25"))
         expected = len(last), np.mean(last), np.std(last), np.quantile(last, 0.25)

@@ -71,6 +71,7 @@ def test_the_deployment_alert_covers_every_deployment():
 def test_each_alert_fires_when_it_should_and_only_then(tmp_path, state):
     silent = {"RewardServiceSilent", "RewardControllerSilent"}
     firing = {"healthy": [], "silent": silent, "trouble": {one["alert"] for one in ALERTS} - silent}
+
     series = [
         {"series": k, "values": v[state == "trouble"]}
         for k, v in HEALTHY_AND_FAILING_SERIES.items()
@@ -82,6 +83,7 @@ def test_each_alert_fires_when_it_should_and_only_then(tmp_path, state):
     }
     series = [] if state == "silent" else series
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
@@ -113,6 +115,7 @@ def test_a_dead_service_shows_zero_replicas_and_nothing_else(tmp_path):
     labels = '{application="reward", deployment="Replica"}'
     metrics = sorted(set(re.findall(r"\bray_\w+", DASHBOARD)))
     series = [{"series": name + labels, "values": "1+1x8 stale"} for name in metrics]
+
     zero = [{"labels": "{}", "value": 0}]
     checks = [
         {
@@ -124,6 +127,7 @@ def test_a_dead_service_shows_zero_replicas_and_nothing_else(tmp_path):
         for target in panel["targets"]
     ]
     test = {"interval": SCRAPE_INTERVAL, "input_series": series, "promql_expr_test": checks}
+
     (tmp_path / "test.yml").write_text(json.dumps({"tests": [test]}))
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 

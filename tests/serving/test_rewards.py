@@ -97,16 +97,20 @@ def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, clie
             own={"call": "support.reward_functions:as_asked"},
             style={"judge": {"url": judge.url}},
         )
+
         with client_of(APP) as actor, HttpClient(f"{url}/{APP}") as http:
             good, bad = scored(actor, fields=fields)
             over_http = http.score(CHATS, fields=fields)
             chosen, _ = http.score(CHATS, fields=fields, rewards={"correct": 2})
             stages = serve.get_deployment_handle("Rewards", APP).progress.remote().result()
             until(lambda: read_progress(actor)["idle_s"] < math.inf)
-    assert {
+
+    progressing = {
         name for name, (idle_s, cause) in stages.items() if idle_s < math.inf and not cause
-    } == {"correct", "own", "style"}
-    assert good.reward == 10 + 1 + 7
+    }
+    assert progressing == {"correct", "own", "style"}
+
+    assert good.reward == 10 + 1 + 7  # correct + own + style
     assert bad.code == "scoring_failed"
     assert bad.item == 1
     assert (
@@ -114,15 +118,18 @@ def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, clie
         == over_http[1].message
         == "reward 'own': the worker process of the rule or function died with status 3"
     )
+
     assert [item.components for item in over_http] == [good.components, bad.components]
     assert chosen.reward == 2
     assert list(chosen.components) == ["correct"]
+
     assert good.components["kind"].source.endswith(":kind@k1+r1")
     computed = [{"correct": 1, "own": 1, "style": 7}, {"correct": 0, "own": None, "style": 7}]
     for item, alone, wanted in zip((good, bad), scored(client), computed, strict=True):
         values = {name: one.value for name, one in item.components.items()}
         assert values.pop("kind") not in (None, alone.reward)
         assert values == {"quality": alone.reward, "other": alone.reward, **wanted}
+
     group = {"prompt": "2 + 2?", "responses": ["4", "5"], "fields": {"answer": "4"}}
     body = {"conversations": [group], "rewards": ["correct"]}
     right, wrong = httpx.post(f"{url}/{APP}/v1/score", json=body).json()["results"]
@@ -138,26 +145,32 @@ def test_a_service_runs_without_a_model(deploy_with, http_port, monkeypatch):
     fields = [{"answer": np.int64(4)}, {"answer": "4", "do": "refuse"}]
     monkeypatch.setenv("REWARD_CLUSTER_JOB", "run-7")
     deploy_with()
+
     with client_of(APP) as actor, HttpClient(f"http://127.0.0.1:{http_port}/{APP}") as http:
         assert scored(actor)[0].model
+
         deploy(config, APP, {}, route_prefix=f"/{APP}")
         until(lambda: http.ready() and not http.model().model)
         results = scored(actor, fields=fields)
         assert [score.reward for score in results] == [2, -1]
         assert http.score(CHATS, fields=fields, step=3) == results
+
         assert ray.get(actor.ready.remote()) == ""
         with pytest.raises(InvalidInput, match="has no reward model"):
             http.sleep()
+
         counts = {"scored": 2, "failed": 2, "substituted": 2}
         until(lambda: snapshot(APP).outcomes.get("own") == counts)
         status = snapshot(APP, TEST_TIMEOUT_S)
         assert status.serves
         assert "Replica" not in {deployment.name for deployment in status.deployments}
         assert status.jobs["run-7"][3]["correct"].mean == 0.5
+
         abandoned = actor.score.remote(CHATS, fields=[{"answer": "4", "do": "hang"}] * 2)
         until(lambda: isinstance(scored(actor, fields=fields, deadline_s=1)[0], DeadlineExceeded))
         ray.cancel(abandoned)
         assert scored(actor, fields=fields) == results, "the only worker is free again"
+
         deploy_with()
         assert scored(actor)[0].model
 
@@ -224,10 +237,12 @@ def test_a_policy_is_never_trained_on_totals_of_two_plans(deploy_with, tmp_path,
 
     deploy_with(brief=brief(4, weight=1))
     train(1)
+
     with pytest.raises(ConfigError, match="has changed since this run began"):
         train(2, on_stage=lambda *_: deploy_with(brief=brief(4, weight=2)))
     with pytest.raises(ConfigError, match=r"another rewards.brief.weight \(1.0, now 2.0\)"):
         train(2)
+
     deploy_with()
     with pytest.raises(ConfigError, match="another reward_names"):
         train(2)
@@ -267,9 +282,11 @@ def test_annotation_does_not_resume_after_another_application_changed_its_head(
         deploy_with(safe={"app": "safety"})
         with pytest.raises(KeyboardInterrupt):
             annotate(on_row=Mock(side_effect=[None] * 25 + [KeyboardInterrupt]))
+
     with serve_other(activation="sigmoid"):
         with pytest.raises(ConfigError, match=r"another component_models\.safe\.settings"):
             annotate()
+
         with HttpClient(f"127.0.0.1:{http_port}/{APP}") as http:
             [score] = http.score(CHATS[:1])
         assert score.components["safe"].settings.endswith(" activation=sigmoid")
@@ -280,7 +297,8 @@ OBJECTIVES = replace(made_score(1.5), objectives={"tone": 1, "truth": 2})
 PLAIN = made_score(-1)
 SCORES = [STEPS, OBJECTIVES, PLAIN]
 TOTALS = [replace(score, components={"a": Component(1.0, "rule length")}) for score in SCORES]
-LOW, HIGH = pytest.approx(1 / (1 + math.e)), pytest.approx(math.e / (1 + math.e))
+LOW = pytest.approx(1 / (1 + math.e))
+HIGH = pytest.approx(math.e / (1 + math.e))
 
 
 @pytest.fixture
@@ -297,13 +315,16 @@ async def test_failure_details_and_the_scoring_version_survive_http_and_pickling
     ]
     scorer.instead = pickle.loads(pickle.dumps([score, *errors]))
     chats = CHATS[:1] * 5
+
     async with AsyncHttpClient(url) as client:
         for first, *others in (HttpClient(url).score(chats), await client.score(chats)):
             assert first == score
             assert [error.sample_fault for error in others] == [True, False] * 2
+
     body = httpx.post(f"{url}/v1/score", json={"conversations": [{"text": "a"}] * 5}).json()
     entry = body["results"][0]
     assert entry["components"]["a"].keys() == {"value", "source", "code", "message"}
+
     del entry["scoring_version"]
     transport = httpx.MockTransport(lambda _: httpx.Response(200, json=body))
     earlier_release = HttpClient(client=httpx.Client(transport=transport, base_url=url))

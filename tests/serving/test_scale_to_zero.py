@@ -122,15 +122,18 @@ def test_probes_treat_zero_replicas_as_normal_and_start_none(operator, trainer):
         assert httpx.post(
             f"{operator.url}/v1/tokenize", json=body, timeout=TEST_TIMEOUT_S
         ).is_success
+
         shown = operator.run("status", f"--app={APP}", "--once", "--interval=0.1")
         assert "the next request starts one" in shown
         for checks in (list(app_checks(APP)), list(url_checks(operator.url, None))):
             assert [check.name for check in checks if check.state != "ok"] == ["scoring"], checks
             assert checks[-1].state == "note"
+
         trainer.sleep(deadline_s=TEST_TIMEOUT_S)
         with pytest.raises(NotReady, match="asleep"):
             trainer.update_weights(TENSORS, "asleep")
         trainer.wake(deadline_s=TEST_TIMEOUT_S)
+
         assert "Serving" in operator.deploy(), "the config is unchanged"
 
 
@@ -218,11 +221,14 @@ def test_a_hosted_judge_scales_to_zero_under_serves_own_policy(other, random_che
             "Replica.user_config": {"model": str(model)},
         }
     )
+
     with other.staying_at_zero():
         assert list(url_checks(other.url, None))[-1].state == "note"
+
     chat = ("What is 7 + 5?", "12")
     with HttpClient(other.url) as http:
         [result] = http.score([chat], deadline_s=TEST_TIMEOUT_S, strict=True)
+
     [expected] = asyncio.run(HostedJudge(load_engine(model, head="judge"), **judge).score([chat]))
     assert result.reward == pytest.approx(expected.value, abs=1e-6)
 
@@ -233,10 +239,13 @@ def test_a_model_that_cannot_load_is_never_running_and_ends_the_command(other, t
         assert status != "RUNNING", "KubeRay would move traffic to it"
         return status in ("UNHEALTHY", "DEPLOY_FAILED")
 
-    (empty := tmp_path / "empty").mkdir()
+    empty = tmp_path / "empty"
+    empty.mkdir()
     changes = {"args.replica": {}, "Replica.user_config": {"model": str(empty)}}
+
     other.deploy(changes, "--timeout=0", status=2)
     until(has_failed)
     until(lambda: httpx.get(f"{other.url}/healthz", timeout=TEST_TIMEOUT_S).is_success)
     assert httpx.get(f"{other.url}/readyz", timeout=TEST_TIMEOUT_S).status_code == 503
+
     assert str(empty) in other.deploy(changes, status=2).rpartition("cannot be served:")[2]

@@ -70,6 +70,7 @@ def test_a_client_uses_its_apps_current_tokenizer_after_a_redeployment(
 
     other = other_template(byte_tokenizer, tmp_path / "other")
     assert fake(byte_tokenizer) != fake(other)
+
     one = {"num_replicas": 1}
     with deployed(configure(engine={"model": other}), "another", one, FingerprintedBackend):
         first = RewardService(plain_app)
@@ -77,6 +78,7 @@ def test_a_client_uses_its_apps_current_tokenizer_after_a_redeployment(
         assert rewards(first) == fake(byte_tokenizer)
         assert rewards(second) == fake(other)
         assert connect("another")._actor_id == second.client._actor_id
+
         serve.delete("another")
         waiting = second.client.score.remote([[1, 2, 3]])
         deploy(
@@ -85,11 +87,13 @@ def test_a_client_uses_its_apps_current_tokenizer_after_a_redeployment(
             one,
             FingerprintedBackend,
         )
+
         assert rewards(second) == fake(byte_tokenizer, "r2")
         (score,) = ray.get(waiting, timeout=TEST_TIMEOUT_S)
         assert score.reward == fake_reward([1, 2, 3], "r2")
         (refused,) = second.score([[1] * 61])
         assert isinstance(refused, TooLong), "the new limit holds as well"
+
     for app in (plain_app, "another"):
         assert disconnect(app)
         assert not disconnect(app)

@@ -54,6 +54,7 @@ async def test_verls_manager_sends_the_rollout_and_its_columns(url, caplog):
     reward = {"reward_kwargs": {"fields": ["task"]}, "custom_reward_function": {"path": "my.py"}}
     manager = verl.RewardManager({"reward": reward}, tokenizer)
     assert "`call: 'my.py:compute_score'`" in caplog.text
+
     prompt, ids = (torch.tensor(tokenizer.encode(text)) for text in rollout[:2])
     item = SimpleNamespace(
         batch={"prompts": prompt, "responses": ids},
@@ -69,6 +70,7 @@ async def test_verls_manager_sends_the_rollout_and_its_columns(url, caplog):
     )
     text = tokenizer.decode(ids, skip_special_tokens=True)
     expected = own.for_verl("sums", text, "12", {"num_turns": 2}, bonus=2)["score"]
+
     result = await manager.run_single([item])
     assert result["reward_score"] == expected > 2
     assert result["reward_extra_info"] == {"score": expected, "acc": expected, "calls": 1}
@@ -188,8 +190,10 @@ def test_trl_trains_with_its_function_and_the_model(tmp_path):
         report_to="none",
         save_strategy="no",
     )
+
     functions = [trl.reward_func(fields=["task"]), *trl.reward_funcs("quality", "trl"), own.for_trl]
     Trainer(str(POLICY), functions, config, Dataset.from_list(rows)).train()
+
     total, quality, served, direct = torch.cat(steps).T
     assert len(direct) == 32
     assert direct.isnan().sum() == 8

@@ -178,6 +178,7 @@ def test_every_item_gets_a_reward_or_error_and_the_queue_ends_empty(calls):
         found = await gather(
             *(service.rewards(*i, **call) for i, call in calls), return_exceptions=True
         )
+
         for (ids, call), answer in zip(calls, found, strict=True):
             if answer is None:
                 assert call["cancel_at"] <= 10
@@ -186,6 +187,7 @@ def test_every_item_gets_a_reward_or_error_and_the_queue_ends_empty(calls):
             else:
                 late = None if call["deadline_s"] is None else LATE
                 assert all(item in (i, late) for i, item in zip(ids, answer, strict=True))
+
         await sleep(10)
         left = await service.batcher.state()
         assert left.queued_items == left.queued_tokens == left.running_tokens == left.oldest_s == 0
@@ -274,6 +276,7 @@ async def test_results_are_cached_only_while_their_weights_are_served():
         return service.batches == [[i] for i in ids]
 
     await service.rewards(1)
+
     for revision, load in (("r2", "new"), ("r1", "rolled back"), ("r1", "other files")):
         source = Source("m", revision, "invariant")
         await service.batcher.weights_loaded([service.load, load], source)
@@ -281,10 +284,12 @@ async def test_results_are_cached_only_while_their_weights_are_served():
         service.load = load
         assert await is_scored_again(1), load
         assert not await is_scored_again(1)
+
     service.revision = "r2"
     service.load = "new"
     assert await is_scored_again(2, 2), "results of old weights are not cached"
     assert not await is_scored_again(1), "and they do not clear the cache"
+
     service.revision = "r3"
     service.load = "never announced"
     assert await is_scored_again(3, 1)
@@ -503,8 +508,10 @@ async def test_nothing_is_sent_to_a_replica_while_it_runs_a_suspect(service):
 @pytest.mark.parametrize("max_attempts", [1, 2])
 async def test_two_batchers_on_the_same_replicas_never_blame_a_bystander(max_attempts):
     first = Service("ab", budget=2, takes_s=1, max_attempts=max_attempts)
-    first.poison, second = set(range(5)), copy(first)
+    second = copy(first)
+    first.poison = set(range(5))
     second.batcher = batcher.Batcher(first, first.config)
+
     found = await gather(first.rewards(*range(15)), second.rewards(*range(20, 60)))
     assert found == [[*[FAILED] * 5, *range(5, 15)], [*range(20, 60)]]
 
@@ -544,9 +551,11 @@ async def test_a_frozen_replicas_batches_are_hedged_or_finish_when_it_recovers()
     assert await service.rewards(*range(12), cancel_at=5) == [*range(12)], "long before it is late"
     assert service.targets.count("a") == 2
     assert await list_unresponsive(service) == ("a",)
+
     service.frozen = {"a", "b"}
     waiting = create_task(service.rewards(20, 21, 22))
     assert await list_unresponsive(service, at=100) == ("a", "b")
+
     service.frozen = {"b"}
     assert await waiting == [20, 21, 22]
     assert await list_unresponsive(service) == ("b",)
@@ -588,16 +597,19 @@ async def test_a_batcher_is_unhealthy_only_if_work_waits_for_a_responsive_idle_r
     service = Service(budget=2, takes_s=50)
     await gather(service.rewards(1, 2, 3), stays_healthy(service))
     await stays_healthy(service)
+
     # Serve's router has lost sight of it
     service.takes_s = {}
     service.frozen = {"a"}
     waiting = create_task(service.rewards(4))
     await stays_healthy(service)
+
     service.frozen = set()
     with pytest.raises(RuntimeError, match="queued for an idle replica"):
         await stays_healthy(service)
     state = await service.batcher.state()
     assert state.since_dispatch_s > state.oldest_s > 60
+
     service.takes_s = {"a": 1}
     assert await waiting == [4]
     await stays_healthy(service)

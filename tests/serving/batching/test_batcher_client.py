@@ -27,7 +27,18 @@ FULL = Overloaded("9 tokens wait", retry_after_s=0.1)
 
 def score(i):
     extra = {"retemplated": "chatml", "scoring_version": SCORING_VERSION}
-    return Score(i, 2, 1, False, 0.5, 0.25, "m", f"r{i}", "invariant", **extra)
+    return Score(
+        reward=i,
+        n_tokens=2,
+        n_bos=1,
+        truncated=False,
+        queue_s=0.5,
+        forward_s=0.25,
+        model="m",
+        revision=f"r{i}",
+        numerics="invariant",
+        **extra,
+    )
 
 
 class Batcher:
@@ -164,16 +175,20 @@ async def test_every_item_gets_a_result_if_the_submitting_task_is_cancelled(subm
 
 async def test_a_long_prompt_always_goes_to_one_batcher_unless_that_is_gone(submit, monkeypatch):
     ids = [Mock(unique_id=name) for name in "abc"]
-    monkeypatch.setitem(routers, ("app", BATCHER), router := Mock(curr_replicas=ids))
+    router = Mock(curr_replicas=ids)
+    monkeypatch.setitem(routers, ("app", BATCHER), router)
     whole = Batcher({})
     single = Batcher({})
     gone = Batcher(NotBegun(), {})
+
     await submit(whole, *range(20), prompt_len=2000)
     assert sorted(whole.targets) == ["a", "b", "c"]
+
     router.curr_replicas.reverse()
     for i in range(20):
         await submit(single, i, prompt_len=2000)
         assert i in whole.requests[whole.targets.index(single.targets[i])]
+
     assert (await submit(gone, 7, prompt_len=2000))[0].reward == 7
     await submit(gone, *range(20), prompt_len=200)
     assert gone.targets == [single.targets[7], None, None]

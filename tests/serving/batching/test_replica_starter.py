@@ -46,9 +46,11 @@ async def test_demand_that_the_policy_leaves_unanswered_starts_a_replica(
     starter = replica_starter.ReplicaStarter(
         replicas, lambda: now.state == WAITING, lambda: now.state != RUNNING
     )
+
     for now.state in seconds:
         now.s += 1
         starter.report_demand()
         starter.poll()
         await polls.pop()
+
     assert call.called == starts

@@ -38,7 +38,8 @@ def test_serve_sends_a_call_to_the_named_replica_without_reserving_a_slot(plain_
 @pytest.fixture
 def list_warnings(monkeypatch):
     def check():
-        monkeypatch.setattr(router_check.logger, "warning", warn := Mock())
+        warn = Mock()
+        monkeypatch.setattr(router_check.logger, "warning", warn)
         router_check.check_router()
         return "\n".join(call.args[0] % call.args[1:] for call in warn.call_args_list)
 
@@ -60,7 +61,8 @@ def test_this_ray_passes_the_check(list_warnings):
 )
 def test_a_change_in_serve_gets_a_warning(list_warnings, monkeypatch, owner, name, changed, text):
     monkeypatch.setattr(owner, name, changed)
-    assert text in (warnings := list_warnings())
+    warnings = list_warnings()
+    assert text in warnings
     assert "pip install 'ray[serve]==" in warnings
 
 

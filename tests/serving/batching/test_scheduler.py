@@ -158,10 +158,10 @@ TestSchedulerMachine.settings = settings(max_examples=60, stateful_step_count=30
 
 def test_removed_requests_are_freed():
     s = scheduler()
-    s.add([request(1, 0, 60)], 0.0)
+    s.add([request(prompt=1, n_prompt=0, n_response=60)], 0.0)
     gone = []
     for i in range(500):
-        one = request(2, 0, 60, i, deadline=1000.0, priority=-1)
+        one = request(prompt=2, n_prompt=0, n_response=60, serial=i, deadline=1000.0, priority=-1)
         gone.append(weakref.ref(one.encoding.input_ids))
         s.add([one], 1.0)
         s.cancel(one)
@@ -171,9 +171,9 @@ def test_removed_requests_are_freed():
 
 def test_one_priority_level_equals_ageing_s_of_waiting():
     s = scheduler()
-    old = request(1, 0, 90)
-    in_time = request(2, 0, 90, priority=1)
-    too_late = request(3, 0, 90, priority=1)
+    old = request(prompt=1, n_prompt=0, n_response=90)
+    in_time = request(prompt=2, n_prompt=0, n_response=90, priority=1)
+    too_late = request(prompt=3, n_prompt=0, n_response=90, priority=1)
     for one, entered in ((old, 0.0), (in_time, AGEING_S - 1), (too_late, AGEING_S + 1)):
         s.add([one], entered)
     assert drain(s) == [[in_time], [old], [too_late]]
@@ -185,9 +185,11 @@ def test_one_priority_level_equals_ageing_s_of_waiting():
 )
 def test_overloaded_admits_nothing_and_sets_retry_after(waiting, tokens_per_s, wait_s):
     s = scheduler(max_queued_tokens=50)
-    s.add([request(1, 0, waiting)], 0.0)
+    s.add([request(prompt=1, n_prompt=0, n_response=waiting)], 0.0)
+
+    small = [request(prompt, n_prompt=0, n_response=1) for prompt in (2, 3)]
     with pytest.raises(Overloaded, match=r"retry in \d+\.\d s") as raised:
-        s.add([request(2, 0, 1), request(3, 0, 1)], 0.0, tokens_per_s)
+        s.add(small, 0.0, tokens_per_s)
     assert raised.value.retry_after_s == pytest.approx(wait_s)
     assert len(s) == 1
 
@@ -203,9 +205,11 @@ def test_admission_limits(calls, wait):
     s = scheduler(max_queued_tokens=100)
     serials = count()
     for lengths in calls:
-        s.add([request(1, 0, n_tokens, next(serials)) for n_tokens in lengths], 0.0, wait=wait)
+        call = [request(prompt=1, n_prompt=0, n_response=n, serial=next(serials)) for n in lengths]
+        s.add(call, 0.0, wait=wait)
+
     with pytest.raises(Overloaded, match="send fewer tokens at once"):
-        s.add([request(1, 0, 1)], 0.0, wait=wait)
+        s.add([request(prompt=1, n_prompt=0, n_response=1)], 0.0, wait=wait)
 
 
 # Batches: (prompt, tokens of the prompt, tokens of the response), by their place in line.
@@ -245,7 +249,10 @@ def test_batch_contents(line, batches):
 
 def test_a_batch_has_only_the_adapter_of_the_first_request():
     s = scheduler()
-    mixed = [request(1, 10, 10, i, adapter="ab"[i % 2]) for i in range(2 * MAX_SKIPPED)]
+    mixed = [
+        request(prompt=1, n_prompt=10, n_response=10, serial=i, adapter="ab"[i % 2])
+        for i in range(2 * MAX_SKIPPED)
+    ]
     s.add(mixed, 0.0)
     held = prompts_of(*mixed)
     assert [s.take(held) for _ in range(2)] == [mixed[0:18:2], mixed[1:18:2]]
@@ -253,12 +260,15 @@ def test_a_batch_has_only_the_adapter_of_the_first_request():
 
 def test_a_cached_prompt_jumps_the_queue_but_not_the_first_request():
     s = scheduler()
-    first = request(1, 10, 60, 0)
-    second = request(2, 10, 30, 1)
-    known = request(3, 10, 30, 2)
+    first = request(prompt=1, n_prompt=10, n_response=60, serial=0)
+    second = request(prompt=2, n_prompt=10, n_response=30, serial=1)
+    known = request(prompt=3, n_prompt=10, n_response=30, serial=2)
+
     s.add([first, second, known], 0.0)
     assert s.take(prompts_of(known)) == [first]
-    s.add([small := request(4, 10, 10, 3)], 0.0)
+
+    small = request(prompt=4, n_prompt=10, n_response=10, serial=3)
+    s.add([small], 0.0)
     assert s.take(prompts_of(known)) == [second, known, small]
 
 
@@ -266,9 +276,12 @@ def test_a_cached_prompt_jumps_the_queue_but_not_the_first_request():
 def test_half_of_each_batch_is_filled_in_queue_order(flood, n_prompts, held):
     """This holds even if many later requests share a prompt with the batch or the cache."""
     s = scheduler()
-    line = [request(i, 10, 5) for i in range(n_prompts)]
-    line += [request(100 + i, 0, 10) for i in range(20)]
-    sharers = [request(200 + i if held else i % n_prompts, 10, 5, i) for i in range(flood)]
+    line = [request(prompt=i, n_prompt=10, n_response=5) for i in range(n_prompts)]
+    line += [request(prompt=100 + i, n_prompt=0, n_response=10) for i in range(20)]
+    sharers = [
+        request(prompt=200 + i if held else i % n_prompts, n_prompt=10, n_response=5, serial=i)
+        for i in range(flood)
+    ]
     s.add(line, 0.0)
     s.add(sharers, 0.1)
     batch = s.take(prompts_of(*sharers) if held else ())
@@ -279,7 +292,7 @@ def test_half_of_each_batch_is_filled_in_queue_order(flood, n_prompts, held):
 
 def test_without_sharing_every_prompt_is_counted():
     s = Scheduler(SchedulerConfig(), BUDGET, share_prompts=False)
-    s.add([request(1, 40, 10, i) for i in range(4)], 0.0)
+    s.add([request(prompt=1, n_prompt=40, n_response=10, serial=i) for i in range(4)], 0.0)
     assert s.queued_tokens == 200
     assert [len(batch) for batch in drain(s)] == [2, 2]
 
@@ -315,10 +328,16 @@ def test_a_later_turn_goes_to_the_replica_with_its_longest_prefix():
 
 def test_affinity_remembers_the_latest_prefixes_of_the_latest_256_replicas():
     affinity = PrefixAffinity()
-    responses = [request(i, 5, 1).encoding for i in range(PREFIXES_PER_REPLICA + 1)]
-    affinity.record("a", [*responses[:-1], responses[0], responses[-1], request(9, 0, 6).encoding])
+    responses = [
+        request(prompt=i, n_prompt=5, n_response=1).encoding
+        for i in range(PREFIXES_PER_REPLICA + 1)
+    ]
+    without_prompt = request(prompt=9, n_prompt=0, n_response=6).encoding
+
+    affinity.record("a", [*responses[:-1], responses[0], responses[-1], without_prompt])
     assert [affinity.find_replicas(response) for response in responses[:3]] == [{"a"}, set(), {"a"}]
     assert list(affinity.get_prefixes("a"))[-1:] == list(compute_anchors(responses[-1]))
+
     for replica in ("b", "a", *range(255)):
         affinity.record(replica, responses[:1])
     assert affinity.find_replicas(responses[0]) == {"a", *range(255)}

@@ -225,6 +225,7 @@ print(ray.get_runtime_context().get_job_id())
     until(lambda: not list_names(f"@{job_id}"))
     [kept] = list_names("/kept")
     assert is_scored(RewardService(client=ray.get_actor(kept, NAMESPACE)))
+
     assert disconnect(**where, name="kept")
 
 

@@ -82,17 +82,21 @@ def test_futures_survive_an_outage_and_the_actors_death(remote, encoder):
     logs = Path(get_session_dir(), "logs")
     with remote.running():
         first = find_pid()
+
     calls = [[f"text {n}"] * (1 + n % 2) for n in range(200)]
     futures = [connect().score.remote(call) for call in calls]
     [stalled] = get(connect().score.remote(["a"], caller={"patience_s": 0.5}))
     assert isinstance(stalled, DeadlineExceeded)
+
     os.kill(first, signal.SIGKILL)
     [log] = logs.glob(f"worker-*-{find_pid()}.err")
     until(lambda: "Waiting for" in log.read_text())
+
     ready = connect().ready.remote()
     with remote.running():
         assert [*map(rewards_of, get(futures))] == [expected(encoder, call) for call in calls]
         assert get(ready) == "r1"
+
     assert [log.read_text().count(text) for text in ("Waiting for", "arrive again")] == [1, 1]
     assert find_leaks(KEY, logs) == []
     assert KEY not in str(ray._private.state.actors())
@@ -113,6 +117,7 @@ def test_futures_outlast_the_errors_of_serves_own_proxy(remote, encoder):
     with remote.running(behind_proxy):
         get(connect().__ray_call__.remote(lambda _: setattr(http_call, "STARTUP_GRACE_S", 0)))
         assert rewards_of(get(connect().score.remote(["a"]))) == expected(encoder, ["a"])
+
     assert replies == []
 
 

@@ -153,14 +153,18 @@ def test_a_service_is_put_to_sleep_and_woken(connect, scorer, http_app):
         client.sleep(2)
         assert scorer.sleep_level == 2
         assert client.is_sleeping() is True
+
         client.wake()
         assert not client.is_sleeping()
+
         scorer.fail = NotReady("its memory is in use")
         with pytest.raises(NotReady, match="memory is in use"):
             client.wake()
+
         scorer.wake_s = 1.0
         with pytest.raises(DeadlineExceeded, match="continue in the background"):
             client.wake(0.2)
+
     with pytest.raises(NotReady, match="cannot reach the reward service"):
         client.sleep()
 

@@ -117,7 +117,8 @@ def caller(request, url, monkeypatch):
 @pytest.fixture
 def hold(tmp_path):
     """Yield a path. Functions that get it wait until the file is removed."""
-    (path := tmp_path / "hold").touch()
+    path = tmp_path / "hold"
+    path.touch()
     yield path
     path.unlink(missing_ok=True)
 
@@ -128,7 +129,8 @@ def started_workers(url, tmp_path):
     both = tmp_path / "both"
     for route in ("sync", "async"):
         both.touch()
-        row = {"route": route, "hold": str(both), "log": str(log := tmp_path / route)}
+        log = tmp_path / route
+        row = {"route": route, "hold": str(both), "log": str(log)}
         future = cluster.connect(APP).score.remote([("Hi", "a")] * 2, fields=[row] * 2)
         until(lambda log=log: log.exists() and log.stat().st_size == 2)
         both.unlink()
@@ -152,10 +154,13 @@ merged = on("merged ray", "merged http")
 def test_resets_cost_no_reward_and_the_model_scores_once(
     caller, encoder, tmp_path, resets, max_runs
 ):
-    row = {"route": "both", "resets": resets, "log": str(log := tmp_path / "log")}
+    log = tmp_path / "log"
+    row = {"route": "both", "resets": resets, "log": str(log)}
     texts = [f"{caller.kind} {resets} {i}" for i in range(1024)]
     n_scored = snapshot(APP, TEST_TIMEOUT_S).totals.items
+
     results = caller.score([(text, row) for text in texts])
+
     model = expected(encoder, [("Hi", text) for text in texts])
     assert summarize(results) == [m + len(text) for m, text in zip(model, texts, strict=True)]
     assert 1024 < log.stat().st_size <= max_runs * 1024
@@ -217,12 +222,14 @@ async def test_a_merged_call_returns_when_its_own_reward_is_ready(caller, hold, 
     judge.replies = [reply]
     hook = caller.connect()
     await score_one(hook, "connect", {"route": "rule"})
+
     held = asyncio.create_task(
         score_one(hook, f"held up {hold}", {"route": slow, "hold": str(hold)})
     )
     others = await asyncio.gather(*(score_one(hook, "a", {"route": route}) for route in ROUTES))
     assert {type(each) for each in others} == {Score}
     assert held.done() is False
+
     hold.unlink()
     assert isinstance(await held, Score)
 
@@ -237,6 +244,7 @@ def test_a_healthy_sample_gets_the_result_that_it_gets_alone(caller, url, hold, 
     for i, (_, row) in enumerate(healthy):
         row["log"] = f"{hold}-{i}"
     alone = [caller.score([sample])[0] for sample in healthy[:3]] + caller.score(healthy[3:])
+
     troubles = [
         ("slow", {"route": "async", "hold": str(hold)}),
         ("down", {"route": "both", "resets": 1}),
@@ -248,8 +256,10 @@ def test_a_healthy_sample_gets_the_result_that_it_gets_alone(caller, url, hold, 
     ]
     samples = healthy + rng.sample(troubles, 4)
     rng.shuffle(samples)
+
     with other_jobs(url, hold):
         results = caller.score(samples, patience_s=8)
+
     found = [results[samples.index(sample)] for sample in healthy]
     assert [(r.reward, r.components) for r in found] == [(r.reward, r.components) for r in alone]
     assert sum(isinstance(result, Score) for result in results) == len(healthy)

@@ -148,6 +148,7 @@ async def test_urgent_and_control_calls_get_a_connection_behind_a_backlog(servic
     score = service.score
     service.score = hold
     released = []
+
     async with AsyncHttpClient(service.url) as client:
         backlog = asyncio.gather(*(client.score(["a"] * 20, n // 30) for n in range(60)))
         await asyncio.sleep(0)
@@ -156,6 +157,7 @@ async def test_urgent_and_control_calls_get_a_connection_behind_a_backlog(servic
             assert await client.ready()
         finally:
             released.append(True)
+
         assert [*map(rewards_of, await backlog)] == [[urgent] * 20] * 60
 
 

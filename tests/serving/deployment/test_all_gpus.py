@@ -16,7 +16,8 @@ def plan(tmp_path, monkeypatch, gpus, labelled=(), size=1):
         for i, n in enumerate(gpus)
     ]
     monkeypatch.setattr("ray.nodes", lambda: nodes)
-    (file := tmp_path / "rewards.yaml").write_text("replica: {shared_gpus: all}")
+    file = tmp_path / "rewards.yaml"
+    file.write_text("replica: {shared_gpus: all}")
     schema = load_config_file(file, {"engine": {"tensor_parallel": size}})
     lines = []
     with pytest.raises(InterruptedError):

@@ -31,14 +31,16 @@ def write_config(form, model):
         return model
     values = {"engine": {"model": str(model)}}
     if form.endswith("function"):
-        (code := model.with_name("own.py")).write_text("def zero(response): return 0")
+        code = model.with_name("own.py")
+        code.write_text("def zero(response): return 0")
         values["rewards"] = {"quality": {"model": True}, "own": {"call": f"{code}:zero"}}
     if form.startswith("Serve"):
         app = {"name": "reward", "import_path": "cluster.serving.app:build", "args": values}
         if form.endswith("deployments"):
             app["deployments"] = [{"name": "Ingress", "num_replicas": 2}]
         values = {"http_options": {"host": "127.0.0.1"}, "applications": [app]}
-    (file := model.with_name("config.yaml")).write_text(yaml.safe_dump(values))
+    file = model.with_name("config.yaml")
+    file.write_text(yaml.safe_dump(values))
     return file
 
 

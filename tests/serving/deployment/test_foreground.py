@@ -190,19 +190,23 @@ def test_shared_replicas_run_while_a_trainer_holds_the_whole_node(
 
     printed = run_serve({}, "--model=tiny", "--shared-gpus=63", base=SHIPPED, status=2)
     assert "cannot use replica.shared_gpus (63)" in printed
+
     flags = ("--model=tiny", "--device=cpu")
     url = f"http://{HOST}:{http_port}/{APP}"
     assert "not used" in run_serve({}, *flags, "--shared-gpus=0,1", base=SHIPPED)
+
     start_trainer({"CPU": 1, "GPU": 1}, {"CPU": 1, "GPU": 1})
     with HttpClient(url) as client:
         assert isinstance(client.score([("Hi", "Hello")])[0], Score)
         for replica in actors("Replica", APP).values():
             ray.kill(replica)
         assert isinstance(client.score([("Hi", "Hello again")])[0], Score)
+
     until(lambda: len(snapshot(APP).shared_gpus) == 2)
     assert locate_all() == [(gpu_node.node_id, "0"), (gpu_node.node_id, "1")]
     reported = httpx.get(f"{url}/v1/status", timeout=TEST_TIMEOUT_S).json()["shared_gpus"]
     assert [each["gpus"] for each in reported] == [["0"], ["1"]]
+
     assert "pass --shared-gpus 0,1 again" in run_serve({}, *flags, base=SHIPPED, status=2)
     printed = run_serve({}, *flags, "--shared-gpus=GPU-5ebe9f43", base=SHIPPED, status=2)
     assert "stop it with `serve shutdown`" in printed
@@ -228,6 +232,10 @@ def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
         ledger.submit(n_calls - len(pending), 64)
         return serve.status().applications[APP].deployments["Replica"].replica_states
 
+    def is_held_back_for_a_trainer():
+        summary = snapshot(APP).autoscaling
+        return summary and "for a trainer" in summary.reason
+
     start_trainer({"GPU": 1})
     run_serve(changes, base=SHIPPED)
     with client_of(APP) as client:
@@ -236,7 +244,7 @@ def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
         ledger.check("r1")
         until(lambda: states_under(0) == {"RUNNING": 1})
     # After the policy's delay, the reason would be the empty queue.
-    until(lambda: (summary := snapshot(APP).autoscaling) and "for a trainer" in summary.reason)
+    until(is_held_back_for_a_trainer)
 
 
 @pytest.mark.ray
@@ -306,7 +314,8 @@ def test_a_broken_runtime_env_ends_the_command(run_serve, runtime_env, timeout_s
 
 @pytest.mark.ray
 def test_a_replica_that_cannot_load_ends_the_command_with_its_error(run_serve, tmp_path):
-    (empty := tmp_path / "empty").mkdir()
+    empty = tmp_path / "empty"
+    empty.mkdir()
     model = {"args.engine": {"device": "cpu"}, "Replica.user_config.model": str(empty)}
     output = run_serve(model, status=2)
     assert str(empty) in output.rpartition("cannot be served:")[2]
@@ -401,4 +410,5 @@ signal.signal(signal.SIGTERM, signal.SIG_DFL)
 threading.Thread(target=interrupt).start()
 foreground.wait_until_signalled()
 """
+
     subprocess.run([sys.executable, "-c", program], check=True, timeout=300)

@@ -20,6 +20,7 @@ from cluster.serving.deployment import rollout
 def test_enough_replicas_must_confirm_the_new_config(monkeypatch, matches, is_complete, text):
     monkeypatch.setattr(rollout, "guard_serve_call", nullcontext)
     monkeypatch.setattr(rollout, "compare_with_target", lambda *_: matches)
+
     replicas = [{"state": "RUNNING", "actor_name": ""}] * len(matches) + [{"state": "STARTING"}]
     config = {"autoscaling_config": {"min_replicas": 2}, "ray_actor_options": {"num_gpus": 1}}
     deployment = {
@@ -31,7 +32,9 @@ def test_enough_replicas_must_confirm_the_new_config(monkeypatch, matches, is_co
         "replicas": replicas,
     }
     app = {"name": "reward", "status": "RUNNING", "deployments": {"Replica": deployment}}
+
     progress = rollout.check_rollout(app)
+
     assert progress.is_complete == is_complete
     assert text in progress.remainder
 

@@ -149,14 +149,16 @@ def test_no_number_may_be_negative_or_infinite(section, name):
     + [(text, "duplicate key") for text in ("a: 1\na: 1", "a: {b: 1, b: 2}")],
 )
 def test_a_file_that_is_not_a_serve_config_is_rejected(tmp_path, text, message):
-    (file := tmp_path / "config.yaml").write_text(text)
+    file = tmp_path / "config.yaml"
+    file.write_text(text)
     with pytest.raises(ConfigError, match=message):
         load_config_file(file)
 
 
 def test_yaml_merge_keys_and_utf_16_are_accepted(tmp_path):
     text = LOCAL.read_text().replace("http_options:", "http_options:\n  <<: {port: 8001}")
-    (file := tmp_path / "config.yaml").write_text(text, encoding="utf-16")
+    file = tmp_path / "config.yaml"
+    file.write_text(text, encoding="utf-16")
     assert load_config_file(file).http_options.port == 8000
 
 
@@ -171,7 +173,8 @@ def test_a_public_host_needs_opt_in_or_a_key_that_serve_never_sees(load, monkeyp
 
 
 def test_the_access_log_is_off_by_default(tmp_path):
-    (file := tmp_path / "config.yaml").write_text("applications: []")
+    file = tmp_path / "config.yaml"
+    file.write_text("applications: []")
     assert load_config_file(file).logging_config.enable_access_log is False
 
 
@@ -228,7 +231,9 @@ def test_num_replicas_fixes_the_count_and_keeps_the_other_settings(path):
 
     schema = load_config_file(path)
     before = get_replica()
+
     set_num_replicas(schema, path, 3)
+
     if path == LOCAL:
         assert get_replica() == before | {"num_replicas": 3}
     else:

@@ -85,13 +85,17 @@ def sleep_statuses(client, key):
 
 @pytest.mark.parametrize("source", ["file", "environment"])
 def test_only_an_admin_key_can_sleep_and_wake(connect, monkeypatch, tmp_path, source):
-    (file := tmp_path / "admin").write_text("admin\n")
+    file = tmp_path / "admin"
+    file.write_text("admin\n")
     monkeypatch.setenv("REWARD_CLUSTER_ADMIN_KEYS", "wrong" if source == "file" else "admin")
     client = connect(keys="trainer", admin_keys_file=str(file) if source == "file" else None)
+
     rejected = client.post("/sleep", headers={"authorization": "Bearer trainer"})
     assert "requires an admin key" in rejected.json()["error"]["message"]
+
     state = client.get("/is_sleeping", headers={"authorization": "Bearer trainer"})
     assert state.json() == {"is_sleeping": False}
+
     assert sleep_statuses(client, "admin") == [200, 200, 200, 200]
     assert sleep_statuses(client, "trainer") == [401, 401, 200, 200]
     assert sleep_statuses(client, "wrong") == [401, 401, 401, 401]

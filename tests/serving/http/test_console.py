@@ -117,6 +117,7 @@ def test_responses_are_ranked_with_their_parts_their_errors_and_their_tokens(pag
         replace(made_score(1.0), objectives={"tone": 1.5, "truth": -0.5}),
         replace(made_score(2.0), steps=steps),
     ]
+
     assert rank(page) == ["Bananas are yellow.", "7 + 5 = 13", "7 + 5 = 12"]
     assert list(map(float, texts(page, ".card:not(.failed) .reward"))) == [2.0, 1.0]
     assert "P(rank 1 beats rank 2) = " in page.text_content(".verdict")
@@ -139,9 +140,11 @@ def test_a_rubric_in_the_fields_and_a_groups_comparisons_are_shown_in_words(page
     }
     scorer.instead = [replace(made_score(1.0), components=components)] * 3
     fields = {"info": {"rubrics": [{"criterion": HOSTILE, "points": -2}, "It says 12."]}}
+
     page.get_by_text("Fields for rules and judges").click()
     page.get_by_label("Fields", exact=True).fill(json.dumps(fields))
     rank(page)
+
     assert scorer.rows == [[fields] * 3]
     assert texts(page.locator(".card").first, ".parts li") == [
         "0.500 rubric",

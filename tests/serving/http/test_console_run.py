@@ -140,6 +140,7 @@ def test_evaluation_has_its_own_curve_or_a_note(page, service):
 def test_the_console_opens_on_the_whole_run(page, service):
     grpo = run(remarks=["Longer responses get higher rewards."])
     grpo["steps"][-1] |= {"n_failed": 2, "n_failed_by_reward": {"judge": 3}}
+
     service.visit(runs=[grpo, run("other", remarks=["Of another job."])])
     assert "9 steps · 72 samples" in page.text_content(".run .heading")
     assert texts(page, ".remarks p") == ["Longer responses get higher rewards."]
@@ -155,6 +156,7 @@ def test_the_console_opens_on_the_whole_run(page, service):
     assert texts(page, ".run .step tbody tr:first-child > *") == [
         *("service's total", "0.9", "0.25", "0%", "50%", "2", "0.50", "–", "judge", "–")
     ]
+
     plot, position = point(page, 0.02)
     plot.hover(position=position)
     assert page.text_content(".position") == "Steps 1–4"
@@ -204,6 +206,7 @@ def test_the_job_and_the_step_stay_chosen_while_runs_go_on(page, service):
 def test_a_step_leads_to_its_samples_and_back(page, service, device):
     service.visit()
     plot, position = point(page, 0.02)
+
     if device == "mouse":
         plot.click(position=position)
     elif device == "keyboard":
@@ -212,9 +215,11 @@ def test_a_step_leads_to_its_samples_and_back(page, service, device):
     else:
         plot.tap(position=position)
         page.get_by_role("button", name="Open samples").tap()
+
     assert texts(page, ".group .asked") == [f"prompt {step}" for step in range(1, 5)]
     assert service.queries == [{"recording": "r/1&2", "first": "1", "last": "4"}]
     assert page.text_content("#explore .name") == "grpo · Steps 1–4"
+
     page.go_back()
     page.locator(".position", has_text="Steps 1–4").wait_for()
 
@@ -277,10 +282,13 @@ def test_the_agreement_is_that_of_the_rescore_command(explore, tmp_path):
     rows.append({"prompt": "Q0", "completions": words, "rewards": [1, 0, 2]})
     pair = {"chosen": words[0], "rejected": words[1:], "rejected_reward": [0, 2]}
     rows.append({"prompt": "Q0", "chosen_reward": 1, **pair})
-    write_rows(source := tmp_path / "scored.jsonl", rows)
+    source = tmp_path / "scored.jsonl"
+    write_rows(source, rows)
     config = EngineConfig(model="tiny", device="cpu")
     out = tmp_path / "second.jsonl"
+
     [printed] = rescore_file(str(source), out, config).table.by_step().values()
+
     assert printed.n_pairs == 12
     assert f"{printed.share:.1%} of the pairs alike (12 pairs" in explore(read_log(out))
 
@@ -307,10 +315,12 @@ def test_long_hostile_names_stay_text_and_fit_a_phone(page, service):
         | {"reward_components": [failed, {text: {"value": 1}}, None], "other_rewards": [1, 2, 3]}
     ]
     recording = {"folder": text, "mib": 0, "max_mib": 1, "error": text}
+
     service.visit(runs=[run(text, steps=steps, remarks=[text]), run()], recording=recording)
     page.set_viewport_size({"width": 390, "height": 844})
     assert page.text_content(".run h2") == text
     assert page.evaluate("document.documentElement.scrollWidth") <= 390
+
     page.get_by_role("button", name="Open samples").click()
     assert texts(page, ".group .asked") == [text]
     assert page.evaluate("document.documentElement.scrollWidth") <= 390

@@ -36,6 +36,7 @@ def test_a_request_gets_the_recorded_response(connect, scorer, dialects, exchang
     scorer.instead = [make_result(each) for each in exchange.get("rewards", ())]
     scorer.serving = exchange.get("serving", True)
     scorer.adapters = exchange.get("adapters", [])
+
     response = connect(dialects=dialects, **exchange.get("config", {})).request(
         exchange.get("method", "POST"),
         exchange["path"],
@@ -43,6 +44,7 @@ def test_a_request_gets_the_recorded_response(connect, scorer, dialects, exchang
         json=exchange.get("request"),
         content=exchange.get("content", "").encode("latin-1") or None,
     )
+
     assert response.status_code == exchange.get("status", 200), response.text
     if "response" in exchange:
         assert apply_wildcards(response.json(), exchange["response"]) == exchange["response"]
@@ -50,6 +52,7 @@ def test_a_request_gets_the_recorded_response(connect, scorer, dialects, exchang
         assert response.content == exchange["response_content"].encode("latin-1")
     expected = exchange.get("response_headers", {})
     assert {name: response.headers.get(name) for name in expected} == expected
+
     scored = [each for conversations, *_ in scorer.asked for each in valid_items(conversations)]
     assert to_jsonable_python(scored, fallback=np.ndarray.tolist) == exchange.get("scored", [])
     assert set(scorer.by) <= {exchange.get("scoring_adapter", "")}

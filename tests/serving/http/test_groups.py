@@ -25,7 +25,9 @@ def test_items_of_every_format_are_grouped_by_their_ids(connect, scorer):
         {"prompt": "Hi", "responses": ["d", "e"], "group": None},
     ]
     scorer.instead = [made_score(one) for one in (1.0, 10.0, 20.0, 2.0, 60.0, 6.0, 5.0, 7.0)]
+
     body = post(connect(), items, transforms=["centre"]).json()
+
     found = [one.get("transformed_reward") for one in body["results"]]
     assert found == [-2, -20, -10, -1, None, 30, 3, -1, 1]
     assert "`group` must be a group id" in body["results"][4]["error"]["message"]

@@ -222,13 +222,16 @@ async def test_the_clock_of_uploads_stops_while_the_proxys_event_loop_is_busy(cl
     proxies = ServeProxies()
     proxies.refresh()
     await proxies.ping()
+
     [proxy] = list_http_proxies()
     call_in_actor(proxy, block_event_loop)
     until(busy.exists)
+
     tick = asyncio.create_task(proxies.ping())
     finished, _ = await asyncio.wait([tick], timeout=1)
     busy.unlink()
     await tick
+
     assert not finished
 
 

@@ -95,11 +95,14 @@ def test_admission_limits_requests_and_tokens_and_stops_while_draining(connect):
     with limit.admit(1), limit.admit(1):
         assert statuses() == [429, 429, 429, 200]
     assert statuses() == [200] * 4
+
     with limit.admit(7):
         assert statuses() == [429, 429, 429, 200]
     assert statuses() == [200] * 4
+
     with limit.admit(6):
         assert statuses() == [200] * 4
+
     limit.draining = True
     assert statuses() == [503] * 4
 
@@ -119,14 +122,16 @@ async def test_requests_are_admitted_in_turn(virtual_time, settings):
         nonlocal n_small
         await asyncio.sleep(first_id / 1000)
         for request_id in range(first_id, first_id + 100):
-            await send(3, request_id)
+            await send(n_tokens=3, request_id=request_id)
             n_small += 1
 
     others = [asyncio.create_task(send_small(100 * i)) for i in range(6)]
     await asyncio.sleep(10.05)
+
     n_before = n_small
-    await send(10, -1)
+    await send(n_tokens=10, request_id=-1)
     assert n_small - n_before <= 2 * len(others)
+
     await asyncio.gather(*others)
 
 

@@ -60,6 +60,7 @@ def test_the_page_of_a_lone_model_that_rates_only_answers(browser, monkeypatch, 
     with ThreadPoolExecutor() as pool:
         pool.submit(asyncio.run, record_reasoning()).result()
     CliRunner().invoke(main, ["report", str(tmp_path)])
+
     with browser.new_page() as page:
         page.goto((tmp_path / "report.html").as_uri())
         effects = page.text_content(".effects")

@@ -100,6 +100,7 @@ def test_cancelled_and_broken_requests_print_nothing(job):
     slow = {"conversations": [{"prompt": "Hi", "response": "time.sleep(1) or 1"}]}
     assert evaluate(job, "1") == 1
     before = job.program.log
+
     for timeout_s in (0.001, 0.01, 0.3):
         with httpx.Client(base_url=url, timeout=timeout_s, trust_env=False) as client:
             with pytest.raises(httpx.TimeoutException):
@@ -108,6 +109,7 @@ def test_cancelled_and_broken_requests_print_nothing(job):
                 client.get("/v1/status")
     with socket.create_connection((url.host, url.port)) as connection:
         connection.sendall(b"\x16\x03\x01 a browser tries HTTPS first")
+
     assert evaluate(job, "time.sleep(2) or 2") == 2
     assert job.program.log == before
     assert not re.search("Traceback|Warning| WARNING ", before)

@@ -97,6 +97,7 @@ def test_only_the_user_or_the_key_opens_the_port(first, second, env):
     for other in ("team", second.getenv("REWARD_API_KEY")):
         assert post(authorization=f"Bearer {other}") == 401
     assert post(origin="http://site.example") == post(host="site.example") == 401
+
     token = Path(json.loads(first.getenv("REWARD_CLUSTER_RUN"))["token_file"])
     for secret in (key, token.read_text()):
         assert find_leaks(secret, first.folder, token.parent / "ray") == []

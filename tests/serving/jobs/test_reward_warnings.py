@@ -59,12 +59,14 @@ def test_the_figures_before_a_run_are_those_after_it(tmp_path):
         for i, text in enumerate([f"{n} + 5 = {n + 5}", "Bananas.", f"It is {n}"])
     ]
     (tmp_path / "log.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+
     flags = ["--recording.folder", "samples"]
     done = call(tmp_path, "run", "rewards.yaml", *flags, "--", sys.executable, "-c", TRAINER)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("Widen rewards.quality.clip") == 1
     assert "scored nothing" not in done.stderr
     assert "quality gave values from -" in done.stdout
+
     figures = re.compile(r"\nquality +(\S+%) +(\S+%) +(\S+%) of \d+ pairs +(\S+%)")
     after = call(tmp_path, "report", "samples").stdout
     assert figures.search(after).groups() == figures.search(done.stdout).groups()

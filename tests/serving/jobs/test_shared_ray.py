@@ -152,9 +152,12 @@ def test_serve_says_what_it_replaces_and_leaves_a_job_alone(cluster, tmp_path):
     own = {"call": "my_reward.py:f"}
     app = {"import_path": "cluster.serving.app:build", "name": "reward"}
     served = app | {"args": {"rewards": {"own": own}}, "runtime_env": {"env_vars": {"BONUS": "1"}}}
+
     with socket.create_server(("127.0.0.1", port), reuse_port=True):
         assert f"cannot listen on 127.0.0.1:{port}" in serve("taken", FUNCTION)
+
     assert f"it means {cluster.other}/my_reward.py" in serve("first", {"applications": [served]})
+
     rewards = FUNCTION["rewards"] | {
         "quality": MODEL["rewards"]["quality"] | {"model": False, "app": "rm"}
     }
@@ -169,16 +172,19 @@ def test_serve_says_what_it_replaces_and_leaves_a_job_alone(cluster, tmp_path):
     ):
         assert job.ask("hook()") == pytest.approx(3 + share(), abs=1e-4)
         assert plain.ask("hook()") == 101
+
         served["args"] = {"rewards": {"own": own | {"weight": 2}}}
         log = serve("second", {"applications": [served]})
         assert "application 'reward' (changed: rewards). It is used by the job 'early'" in log
         assert plain.ask("hook()") == 202
         assert "have changed during this run: the settings" in plain.program.log
+
         log = serve("third", {"applications": [served | {"name": "new", "route_prefix": "/new"}]})
         assert (
             log.count("deleting the application")
             == log.count("deleting the application 'reward',")
             == 1
         )
+
         assert job.ask("hook('Bye')") == pytest.approx(3 + share("Bye"), abs=1e-4)
         assert "have changed" not in job.program.log

@@ -215,7 +215,8 @@ def downloading(device, monkeypatch):
 
     @asynccontextmanager
     async def downloading(**weights):
-        replica = module.Replica(CONFIG, hub := SlowHub(device), 60.0)
+        hub = SlowHub(device)
+        replica = module.Replica(CONFIG, hub, 60.0)
         await replica.reconfigure({})
         try:
             await replica.reconfigure(weights)
@@ -452,7 +453,9 @@ async def test_a_batch_reports_its_arithmetic_and_total_forward_time(smallest_ch
     result = await score(await with_engine(smallest_checkpoint, compute="model"), *many)
     forwards = set(result.forward_s_N)
     assert result.wall_s >= sum(forwards) > max(forwards)
+
     in_float32 = await score(await with_engine(smallest_checkpoint, compute="float32"))
-    first, second = *result.sources, *in_float32.sources
+    [first] = result.sources
+    [second] = in_float32.sources
     assert first.arithmetic.startswith("cpu ")
     assert first != second == first._replace(arithmetic=second.arithmetic)

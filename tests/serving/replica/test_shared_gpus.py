@@ -155,17 +155,20 @@ def test_a_new_replica_waits_for_the_old_one_to_leave_its_gpus(share, gates):
     _, scoring = gates
     share([0, 1])
     old = actors("Replica", APP)
+
     with client_of(APP) as client, ThreadPoolExecutor() as pool:
         ledger = Ledger(client)
         with scoring.shut():
             ledger.submit(12)
             until(lambda: scoring.n_held == 2)
+
             update = pool.submit(share, [0, 2, 1, 3], tensor_parallel=2)
             until(lambda: actors("Replica", APP).keys() - old.keys())
             [new] = [each for name, each in actors("Replica", APP).items() if name not in old]
             get(new.is_allocated.remote())
             assert not wait([update], timeout=2).done
             assert get(new.__ray_call__.remote(is_waiting))
+
         update.result()
         ledger.check("r1")
     until(lambda: list(list_holders()) == ["0,2", "1,3"])
@@ -221,6 +224,7 @@ def test_waiting_ends_if_only_one_of_the_gpus_cannot_load(trainer, configure):
     schema = ServeDeploySchema(
         applications=[{"name": APP, "import_path": APP_IMPORT_PATH, "args": args}]
     )
+
     try:
         run([0, 1])
         with pytest.raises(ConfigError, match="GPU 1 is full"):

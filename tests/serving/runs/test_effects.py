@@ -143,5 +143,13 @@ def test_malformed_trainer_rewards_are_rejected(given):
 
 
 def test_a_long_batch_never_shows_more_busy_gpus_than_are_held():
-    usage = AppUsage(1, 0, 0, 0, (0, 2, 4, 6, 8), (0, 0, 0, 0, 5), (0, 2, 4, 6, 8))
+    usage = AppUsage(
+        replicas=1,
+        items=0,
+        tokens=0,
+        queued_tokens=0,
+        times=(0, 2, 4, 6, 8),
+        gpu_s_used=(0, 0, 0, 0, 5),
+        gpu_s_held=(0, 2, 4, 6, 8),
+    )
     assert combine_usage([usage]).gpu_s_used == (0, 0, 1, 3, 5)

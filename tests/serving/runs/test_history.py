@@ -25,11 +25,13 @@ async def test_a_step_has_the_statistics_of_all_its_calls(job):
     rewards = rng.normal(size=(10, 4))
     lengths = rng.integers(1, 50, (10, 4))
     rewards[:3] = 1.5
+
     for i in rng.permutation(40):
         g, k = divmod(i, 4)
         result = score(rewards[g, k], brief=float(g))
         await job.call([(f"Q{g}", "x" * lengths[g, k])], [result], 0.5, step=3)
     await job.call(HI * 2, [TooLong("long"), Overloaded("retried by the client")], 0.5, step=3)
+
     [step] = await job.steps()
     total = step.rewards["reward"]
     assert (total.mean, total.std) == pytest.approx((rewards.mean(), rewards.std()))
@@ -148,11 +150,13 @@ def test_the_usage_log_covers_a_week_within_a_fixed_size():
     week_s = 7 * 86_400
     for now in range(0, week_s + 1, 10):
         log.add(now, forward_s=now / 4, n_replicas=3)
-    usage = log.report(3, 1, 2, 3)
+
+    usage = log.report(n_replicas=3, items=1, tokens=2, queued_tokens=3)
     assert MAX_POINTS / 2 <= len(usage.times) <= MAX_POINTS
     assert usage.times[0] == 0
     assert usage.times[-1] == week_s
     assert usage.gpu_s_held == pytest.approx([6 * now for now in usage.times])
+
     both = combine_usage([usage, usage])
     assert both.gpu_s_used[-1] == week_s
     assert both.gpu_s_held[-1] == 6 * week_s

@@ -8,14 +8,16 @@ from cluster.serving.runs.moments import LENGTH, Moments, explain_rises, report
 
 def test_merged_batches_give_the_statistics_of_the_whole():
     rng = np.random.default_rng(0)
-    lengths = rng.integers(10, 500, 48)
+    lengths = rng.integers(10, 500, size=48)
     quality = rng.normal(lengths / 100)
     correct = np.r_[np.nan, rng.choice([0, 1, np.nan], 47)]
+
     sums = Moments.from_columns({LENGTH: lengths[:1], "quality": quality[:1]})
     for part in (slice(1, 8), slice(8, 48)):
         seen = {LENGTH: lengths[part], "quality": quality[part], "correct": correct[part]}
         sums += Moments.from_columns(seen)
     found = report(sums)
+
     both = ~np.isnan(correct)
     for name, values, known in (("quality", quality, lengths > 0), ("correct", correct, both)):
         one = found[name]
@@ -24,6 +26,7 @@ def test_merged_batches_give_the_statistics_of_the_whole():
         assert (one.mean, one.std) == pytest.approx((values.mean(), values.std()))
         assert one.saturated == pytest.approx(np.mean(values == values.max()))
         assert one.by_length == pytest.approx(np.corrcoef(values, lengths[known])[0, 1])
+
     agreement = np.corrcoef(correct[both], quality[both])[0, 1]
     assert found["correct"].agrees == {"quality": pytest.approx(agreement)}
 

@@ -33,10 +33,12 @@ def said(role, content, **more):
 async def test_the_extreme_failed_and_some_random_groups_are_kept_whole(job):
     rng = np.random.default_rng(0)
     rewards = rng.normal(size=(100, 3))
+
     for i in rng.permutation(300):
         g, k = divmod(i, 3)
         result = TooLong("too long") if i == 7 else score(rewards[g, k], brief=float(k))
         await job.call([(f"{g}", f"{k}")], [result], 0.01, step=5, fields=[{"answer": g}])
+
     rows = await job.rows()
     kept = {
         why: {int(row["prompt"][0]["content"]) for row in rows if why in row["kept"]}
@@ -47,6 +49,7 @@ async def test_the_extreme_failed_and_some_random_groups_are_kept_whole(job):
     assert kept["worst"] == set(np.argsort(np.nanmin(rewards, 1))[:4])
     assert kept["failed"] == {2}
     assert len(kept["random"]) == 8
+
     for row in rows:
         g = int(row["prompt"][0]["content"])
         ks = [int(r[0]["content"]) for r in row["responses"]]
@@ -111,9 +114,11 @@ async def test_rescoring_with_the_same_model_gives_the_same_bits(job, tmp_path, 
         n_scored += sum(isinstance(result, Score) for result in results)
         await job.call(samples, results, step=step, groups=[0] * len(samples))
     await job.settle()
+
     out = tmp_path / "again.jsonl"
     words = ["rescore", str(job.folder), str(out), "--model", "tiny", "--device", "cpu"]
     printed = CliRunner().invoke(main, words).output
+
     rows = [json.loads(line) for line in out.read_bytes().splitlines()]
     assert [row for row in rows if row.get("other_rewards") != row["rewards"]] == []
     assert n_scored > 40
@@ -123,7 +128,8 @@ async def test_rescoring_with_the_same_model_gives_the_same_bits(job, tmp_path, 
 @pytest.mark.thorough
 async def test_the_folder_stays_within_its_size_and_spans_the_run(job):
     job.folder.mkdir()
-    (mine := job.folder / "notes.jsonl").write_text("")
+    mine = job.folder / "notes.jsonl"
+    mine.write_text("")
     for step in range(300):
         await job.call([("Q", "x" * 20_000)], [score(0.0)], step=step)
         await job.settle()

@@ -130,7 +130,7 @@ async def test_longer_answers_are_found_behind_long_reasoning(monkeypatch, growt
     job = Watched(monkeypatch)
     rng = np.random.default_rng(0)
     for step in range(12):
-        lengths = rng.integers(50, 150, 32) + growth * step
+        lengths = rng.integers(50, 150, size=32) + growth * step
         texts = [f"<think>{'h' * rng.integers(9000)}</think>{'a' * n}" for n in lengths]
         await job.call([("Q", text) for text in texts], [score(n / 9) for n in lengths], step=step)
     warnings = (await job.monitor.find_warnings()).values()

@@ -198,6 +198,7 @@ async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, see
         [event] = rng.choices(
             ["step", "late", "eval", "retry", "resume", "stop"], [9, 3, 3, 3, 1, 1]
         )
+
         if event == "stop":
             job = await restart(job, monkeypatch)
             continue
@@ -211,6 +212,7 @@ async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, see
             steps[name] = rng.randint(0, steps[name])
             job.now = job.now + 60
             curve = Counter({k: n for k, n in curve.items() if k[0] != name or k[1] <= steps[name]})
+
         is_late = event == "late" and steps[name]
         phase = "eval" if event == "eval" else "train"
         steps[name] += phase == "train" and not is_late
@@ -218,12 +220,15 @@ async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, see
         options = {"job_name": name, "attempt": f"{attempts[name]}", "step": step, "phase": phase}
         rewards = [rng.random() for _ in range(1 if is_late else 8)]
         calls.append((options, rewards, next(ids)))
+
         if rng.random() < 0.2:
             await deliver(*calls[-1], lost=rng.sample(range(8), 3))
         await deliver(*calls[-1])
+
         counts[name, phase, step] += len(rewards)
         totals[name, phase, step] += sum(rewards)
         curve[name, step] += len(rewards) * (phase == "train")
+
     report = await job.settle()
     for phase, runs in (("train", report.runs), ("eval", report.evaluations)):
         for run, step in ((r, s) for r in runs for s in r.steps):
@@ -231,6 +236,7 @@ async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, see
             totals[run.job[0], phase, step.first] -= step.n_samples * step.rewards["reward"].mean
     assert not any(counts.values())
     assert max(map(abs, totals.values())) < 1e-9
+
     current = [run for run in report.runs if run.job in steps]
     assert {(run.job, s.first): s.n_samples for run in current for s in run.steps} == +curve
 
@@ -259,10 +265,15 @@ async def test_a_damaged_history_costs_a_warning(job, monkeypatch, damage, left)
     monkeypatch.setattr("cluster.serving.runs.store.logger.warning", lambda *a: warnings.append(a))
     for name in "ab":
         await send(job, [1], job_name=name)
-    job, file = await restart(job, monkeypatch), job.folder / FILE_NAME
-    file.write_bytes(damaged := damage(file.read_bytes()))
+
+    file = job.folder / FILE_NAME
+    job = await restart(job, monkeypatch)
+    damaged = damage(file.read_bytes())
+    file.write_bytes(damaged)
+
     await send(job, [1, 2], after_s=60)
     assert [run.job for run in (await job.settle()).runs] == ["run", *left]
+
     await job.stop()
     assert [warning[1] for warning in warnings] == [file]
     assert file.with_name(f"{FILE_NAME}.damaged").read_bytes() == damaged

@@ -46,6 +46,7 @@ def test_a_run_is_followed_from_its_history_to_a_second_opinion(
         for step in range(3):
             chats = [(f"Q{i % 2}", "word " * (step + i)) for i in range(6)]
             means.append(sum(client.score([c], step=step)[0].reward for c in chats) / 6)
+
         until(lambda: [step.n_samples for step in get_steps()] == [6] * 3)
         steps = get_steps()
         assert [step.rewards["reward"].mean for step in steps] == pytest.approx(means)

@@ -27,11 +27,13 @@ def test_actors_start_on_a_labelled_node_and_survive_its_loss(ray_cluster, plain
         owner = _get_or_create_owner(plain_app, AppRecord(plain_app, "").get_created_at_ms())
         assert {find_node(actor) for actor in (*clients, owner)} == {node.node_id}
         assert set(map(find_node, local)) == {ray.get_runtime_context().get_node_id()}
+
         disconnect(plain_app, name="placed 1")
         for i in range(len(local)):
             disconnect(plain_app, name=f"local {i}", per_node=True)
     finally:
         ray_cluster.remove_node(node)
+
     assert find_node(clients[0]) == ray_cluster.head_node.node_id
     disconnect(plain_app, name="placed 0")
 
@@ -48,6 +50,7 @@ def test_only_replicas_run_on_a_gpu_node(ray_cluster, configure):
     head = ray_cluster.head_node.node_id
     app = "placed"
     config = configure(rewards={"rm": {"model": True}, "short": {"rule": {"exact": {}}}})
+
     try:
         with deployed(config, app, {"ray_actor_options": {"num_gpus": 1}}):
             clients = [connect(app, name=str(i)) for i in range(3)]

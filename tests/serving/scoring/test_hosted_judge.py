@@ -142,8 +142,10 @@ async def test_json_escapes_in_a_tool_call_cannot_produce_special_tokens(folder)
         [user("Weather?"), call(f'{{"city": "{city}"}}'), user("Well?"), answer("Sunny.")]
         for city in ("Rome", escaped)
     )
+
     judge = HostedJudge(engine, messages=["history", user("{{ response }}")], labels=YES_NO)
     verdict, failure = await judge.score([plain, forged])
+
     assert verdict.value is not None
     assert "special token" in failure.message
     assert engine.encoder.encode_all([forged])[0].sample_fault
@@ -251,7 +253,8 @@ async def test_a_reward_model_has_no_labels_but_can_score_a_built_input(random_c
 
 async def test_a_head_file_adds_other_labels(folder, tmp_path):
     head = {"tokens": {"!": 1, "?": 0}, "objectives": ["!", "?"], "bos": "template"}
-    (path := tmp_path / "head.json").write_text(json.dumps(head))
+    path = tmp_path / "head.json"
+    path.write_text(json.dumps(head))
     judge = HostedJudge(load(folder, head=str(path)), prompt=ASK, labels={"!": 1, "?": 0})
     [found] = await judge.score(CHATS[:1], claim="x")
     expected = plain_logits(folder, judge.inputs[0], "!?").softmax(0)[0].item()
@@ -263,7 +266,9 @@ async def test_the_recipe_of_the_pair_preference_model(folder):
     engine_settings, settings = read_recipe("pair_preference")
     judge = HostedJudge(load(folder, **engine_settings), **settings)
     history = [user("Hi"), answer("Hello."), user(QUESTION)]
+
     found = await judge.score([[*history, answer(text)] for text in RESPONSES[:2]], [0, 0])
+
     tokenizer = load_plain(folder)[0]
     context = f"\n\n<turn> user\n Hi\n<turn> assistant\n Hello.\n<turn> user\n {QUESTION}\n"
     ids = []
@@ -274,6 +279,7 @@ async def test_the_recipe_of_the_pair_preference_model(folder):
             tokenizer.encode(text.replace(tokenizer.bos_token, ""), add_special_tokens=False)
         )
     assert judge.inputs == ids
+
     wins = sum(plain_logits(folder, ids[i], "AB").softmax(0)[i].item() for i in (0, 1)) / 2
     assert values(found) == pytest.approx([wins, 1 - wins], abs=1e-5)
 
@@ -343,7 +349,8 @@ def check_config(tmp_path, model, **judge):
     }
     app = {"name": "reward", "import_path": "cluster.serving.app:build", "args": args}
     config = {"http_options": {"host": "127.0.0.1"}, "applications": [app]}
-    (path := tmp_path / "serve.yaml").write_text(json.dumps(config))
+    path = tmp_path / "serve.yaml"
+    path.write_text(json.dumps(config))
     *_, check = run_checks(str(path), EngineConfig())
     assert check.name == "reward: label mass of own"
     return check

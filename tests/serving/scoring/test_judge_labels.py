@@ -82,11 +82,14 @@ async def test_a_sentencepiece_judge_gives_the_verdict_of_transformers(vocabular
     config = LlamaConfig(
         vocab_size=len(tokenizer), **sizes, num_attention_heads=1, initializer_range=0.2
     )
-    (model := LlamaForCausalLM(config)).save_pretrained(tmp_path)
+    model = LlamaForCausalLM(config)
+    model.save_pretrained(tmp_path)
     tokenizer.save_pretrained(tmp_path)
+
     engine = load_engine(tmp_path, head="judge", dtype="float32")
     judge = HostedJudge(engine, prompt="Is {{ response }} a city?", labels=YES_NO)
     [found] = await judge.score([("A city?", "Rome")])
+
     ids, labels = find_answer(tokenizer, YES_NO)
     assert tokenizer.convert_ids_to_tokens(labels) == ["▁Yes", "▁No"]
     expected = model(torch.tensor([ids])).logits[0, -1, labels].softmax(0)[0].item()

@@ -154,8 +154,18 @@ class Service:
             elif e.adapter not in heads:
                 yield i, errors.UnknownAdapter("no such head")
             else:
-                source = f"m:{e.adapter}", f"k1+{revision}" if e.adapter else revision, "invariant"
-                yield i, Score(float(e.input_ids.sum()), 1, 0, False, 0, 0, *source)
+                score = Score(
+                    reward=float(e.input_ids.sum()),
+                    n_tokens=1,
+                    n_bos=0,
+                    truncated=False,
+                    queue_s=0,
+                    forward_s=0,
+                    model=f"m:{e.adapter}",
+                    revision=f"k1+{revision}" if e.adapter else revision,
+                    numerics="invariant",
+                )
+                yield i, score
 
     async def fetch(self, plan, questions, options, emit):
         self.component_requests.append([q.names for q in questions])
@@ -165,6 +175,11 @@ class Service:
         adapter = Component(1.0, "adapter", revision=next(self.adapter_revisions))
         for i, row in enumerate(rows):
             emit(i, row | dict.fromkeys(row.keys() & plan.extra_models, adapter))
+
+
+def fake_reward(text):
+    """Return the reward that the model of `Service` gives to `text`."""
+    return sum(map(ord, text))
 
 
 def component(value):
@@ -197,7 +212,7 @@ async def test_calls_are_scored_by_their_options_and_share_one_tokenizer(service
     assert not service.scorer.encoder.is_loaded()
     options = {"priority": 3, "deadline_s": None, "job": "0100", "job_name": "ppo"}
     calls = [service.rewards("a", **options) for _ in range(5)]
-    assert await gather(*calls) == [[97]] * 5
+    assert await gather(*calls) == [[fake_reward("a")]] * 5
     assert service.scorer.encoder.is_loaded()
     assert service.options == (CallOptions(3, None, "0100", job_name="ppo"), False)
     assert service.n_probes == 1
@@ -207,7 +222,7 @@ async def test_a_rolling_update_changes_the_tokenizer_and_a_rollback_reuses_it(s
     for model, tokenizer in (("m", "x"), ("n", "y"), ("m", "x"), ("m", "other files")):
         service.engine = EngineConfig(model=model)
         service.tokenizer = tokenizer
-        assert await service.rewards("a", "b") == [97, 98]
+        assert await service.rewards("a", "b") == [fake_reward("a"), fake_reward("b")]
     assert service.loaded == [("m", "x"), ("n", "y"), ("m", "other files")]
     assert service.requests == [[0, 1]] * 7, "rejected once after each rolling update"
 
@@ -226,10 +241,10 @@ async def test_a_tokenizer_that_differs_from_the_replicas_is_rejected(service, m
 
 
 async def test_a_stale_encoder_rejects_nothing_that_the_served_model_accepts(service):
-    assert await service.rewards("x", "b") == [INVALID, 98]
+    assert await service.rewards("x", "b") == [INVALID, fake_reward("b")]
     await sleep(10)
     service.tokenizer = "y"
-    assert await service.rewards("x", "b", deadline_s=None) == [120, 98]
+    assert await service.rewards("x", "b", deadline_s=None) == [fake_reward("x"), fake_reward("b")]
     await sleep(10)
     service.probe_delay_s = 1e9
     assert await asyncio.wait_for(service.rewards("y"), 10) == [INVALID], "the check times out"
@@ -245,7 +260,7 @@ async def test_an_endless_update_is_retried_until_the_deadline(service, named, m
 
 async def test_an_adapter_that_only_some_replicas_have_is_retried(service):
     service.heads = cycle([{""}, {""}, {"", "kind"}])
-    assert await service.rewards("a", adapter="kind") == [97]
+    assert await service.rewards("a", adapter="kind") == [fake_reward("a")]
     assert await service.rewards("a", adapter="of none") == ["unknown_adapter"]
     assert len(service.requests) == 3 + 1
 
@@ -253,7 +268,7 @@ async def test_an_adapter_that_only_some_replicas_have_is_retried(service):
 async def test_all_scores_of_a_call_come_from_the_final_revision(service):
     service.revisions = chain(["r1", "r2"], repeat("r3"))
     items = await service.score({0: "a", 1: "b"}, {2: "c", 3: InvalidInput("x")}, deadline_s=None)
-    assert summarize(items) == [97, 98, 99, INVALID]
+    assert summarize(items) == [fake_reward("a"), fake_reward("b"), fake_reward("c"), INVALID]
     assert {item.revision for item in items[:3]} == {"r3"}
 
 
@@ -279,26 +294,26 @@ async def test_a_deep_conversation_or_deep_fields_fail_only_their_sample(service
     if rewards:
         service.deploy(**rewards)
     good, *failed = await service.rewards("a", [deep], "a", fields=[{}, {}, deep])
-    assert good == 97 + len(rewards) // 2
+    assert good == fake_reward("a") + len(rewards) // 2
     assert failed == [INVALID] * 2
 
 
 async def test_a_call_whose_revisions_never_agree_fails_at_its_deadline(service):
     service.revisions = map(str, count())
     found = summarize(await service.score({0: "a"}, {1: "a"}, deadline_s=10.5))
-    assert found == ["revision_changed", 97]
+    assert found == ["revision_changed", fake_reward("a")]
 
 
 async def test_available_items_are_scored_even_if_others_arrive_too_late(service):
     items = await service.score({0: "a", 2: InvalidInput("x")}, {1: "b"}, deadline_s=5)
-    assert summarize(items) == [97, LATE, INVALID]
+    assert summarize(items) == [fake_reward("a"), LATE, INVALID]
 
 
 async def test_while_no_replica_responds_each_call_ends_at_its_own_deadline(service):
     service.probe_delay_s = 100
-    patient = create_task(service.rewards("a"))
+    patient_call = create_task(service.rewards("a"))
     assert await asyncio.wait_for(service.rewards("a", deadline_s=5), 6) == [LATE]
-    assert await patient == [97]
+    assert await patient_call == [fake_reward("a")]
     assert await service.rewards("a", deadline_s=-1) == [LATE]
     assert len(service.requests) == 1, "a deadline that is past starts nothing"
 
@@ -330,7 +345,12 @@ async def test_a_large_call_is_held_in_a_few_windows_at_a_time(service, monkeypa
 async def test_a_window_waits_only_for_those_of_its_own_priority(service, monkeypatch):
     monkeypatch.setattr(window_scorer, "WINDOWS_PER_PRIORITY", 1)
     calls = [service.rewards("a", priority=priority, deadline_s=0.5) for priority in (0, 0, 1)]
-    assert await gather(*calls, service.rewards("b")) == [[97], [LATE], [97], [98]]
+    assert await gather(*calls, service.rewards("b")) == [
+        [fake_reward("a")],
+        [LATE],
+        [fake_reward("a")],
+        [fake_reward("b")],
+    ]
 
 
 async def test_a_backlog_of_large_windows_waits_before_it_is_tokenized(service, monkeypatch):
@@ -338,7 +358,7 @@ async def test_a_backlog_of_large_windows_waits_before_it_is_tokenized(service, 
     calls = gather(*(service.rewards("a" * n) for n in (600, 600, 2000, 1)))
     await sleep(0.5)
     assert len(service.requests) == 2
-    assert await calls == [[97 * n] for n in (600, 600, 2000, 1)]
+    assert await calls == [[fake_reward("a") * n] for n in (600, 600, 2000, 1)]
 
 
 SIZES = {
@@ -416,7 +436,7 @@ async def test_turn_rewards_are_the_models_while_the_reward_is_the_total(service
 
 
 async def test_a_service_without_composite_rewards_fetches_no_components(service):
-    assert await service.rewards("a", fields=[{"answer": "b"}]) == [97]
+    assert await service.rewards("a", fields=[{"answer": "b"}]) == [fake_reward("a")]
     assert service.component_requests == []
     with pytest.raises(InvalidInput, match="model's reward only"):
         await service.rewards("a", rewards=["quality"])
@@ -428,20 +448,22 @@ async def test_each_result_has_all_rewards_and_their_total_which_is_transformed(
     known = {0: "a", 1: InvalidInput("its reference failed"), 2: "c", 3: "x"}
     double = TransformConfig("affine", {"mean": 0, "std": 0.5})
     items = await service.score(known, fields=fields, transforms=(double,))
-    assert summarize(items) == [98, INVALID, "scoring_failed", INVALID]
+
+    total = fake_reward("a") + 2 * 0.5
+    assert summarize(items) == [total, INVALID, "scoring_failed", INVALID]
     values = {name: one.value for name, one in items[0].components.items()}
-    assert values == {"quality": 97, "brief": 0.5, "seen": 0.5}
-    assert items[0].transformed_reward == 196
-    assert items[2].components["quality"].value == 99
+    assert values == {"quality": fake_reward("a"), "brief": 0.5, "seen": 0.5}
+    assert items[0].transformed_reward == 2 * total
+    assert items[2].components["quality"].value == fake_reward("c")
 
 
 async def test_a_call_that_selects_rewards_or_an_adapter_computes_no_others(service):
     service.deploy(quality=MODEL, brief=RULE, long=RULE)
     assert await service.rewards("a", rewards={"brief": 3}) == [3]
-    assert await service.rewards("a", rewards=["quality"]) == [97]
+    assert await service.rewards("a", rewards=["quality"]) == [fake_reward("a")]
     for alone, model in (({"rewards": []}, "m:"), ({"adapter": "kind"}, "m:kind")):
         (item,) = await service.score({0: "a"}, **alone)
-        assert item.reward == 97
+        assert item.reward == fake_reward("a")
         assert item.model == model
         assert item.components == {}
     assert service.component_requests == [[{"brief"}]]
@@ -455,7 +477,7 @@ async def test_an_adapter_scores_in_place_of_a_model_without_a_head(service):
     service.heads = repeat({"kind"})
     assert await service.rewards("a") == await service.rewards("a") == [2]
     (item,) = await service.score({0: "a"}, rewards=[])
-    assert item.reward == 97
+    assert item.reward == fake_reward("a")
     assert item.model == "m:kind"
     assert item.components == {}
 
@@ -464,35 +486,42 @@ async def test_each_row_gets_the_rewards_of_its_route(service):
     routes = {"math": ["brief"], "chat": ["quality"], "both": ["quality", "long"]}
     service.deploy({"route": "domain", "routes": routes}, quality=MODEL, brief=RULE, long=RULE)
     fields = [{"domain": domain} for domain in (*routes, "law")]
-    assert await service.rewards(*"abcd", fields=fields) == [1, 98, 100, "incomplete_input"]
+
+    found = await service.rewards(*"abcd", fields=fields)
+    assert found == [1, fake_reward("b"), fake_reward("c") + 1, "incomplete_input"]
     assert service.component_requests == [[{"brief"}, {"long"}]]
-    assert await service.rewards("a", rewards=["quality"]) == [97], "a call's choice needs no route"
+
+    chosen = await service.rewards("a", rewards=["quality"])
+    assert chosen == [fake_reward("a")], "a call's choice needs no route"
 
 
 @pytest.mark.parametrize("at", [0.5, 2], ids=["while the model scores", "while rules are computed"])
 async def test_a_call_follows_a_new_deployment(service, at):
-    for rewards, total in (({"quality": MODEL, "brief": {**RULE, "weight": 5}}, 102), ({}, 97)):
+    reweighted = {"quality": MODEL, "brief": {**RULE, "weight": 5}}
+    for rewards, total in ((reweighted, fake_reward("a") + 5), ({}, fake_reward("a"))):
         service.deploy(quality=MODEL, brief=RULE)
-        assert await service.rewards("a") == [98]
+        assert await service.rewards("a") == [fake_reward("a") + 1]
         call = create_task(service.rewards("a", "b", fields=[{"takes_s": 5}] * 2))
         await sleep(at)
         service.deploy(**rewards)
         assert await call == await service.rewards("a", "b") == [total, total + 1]
     for weight in (2, 3):
         service.deploy(quality=MODEL, long={**RULE, "weight": weight})
-        assert await service.rewards("a", fields=[{"gives": 1.0}]) == [97 + weight]
+        assert await service.rewards("a", fields=[{"gives": 1.0}]) == [fake_reward("a") + weight]
 
 
 async def test_other_rewards_are_computed_while_the_model_scores(service):
     service.deploy(quality=MODEL, brief=RULE)
-    assert await asyncio.wait_for(service.rewards("a", fields=[{"takes_s": 1}]), 1.5) == [98]
+    found = await asyncio.wait_for(service.rewards("a", fields=[{"takes_s": 1}]), 1.5)
+    assert found == [fake_reward("a") + 1]
 
 
 async def test_a_stream_waits_for_nothing_but_an_items_own_rewards(service):
     service.deploy(quality=MODEL, brief=RULE)
     options = CallOptions(fields=[{"takes_s": 100}, {}])
     stream = service.stream(ScoringCall(2, feed({0: "a"}, {1: "b"}), options))
-    assert [(i, item.reward) async for i, item in stream] == [(1, 99), (0, 98)]
+    found = [(i, item.reward) async for i, item in stream]
+    assert found == [(1, fake_reward("b") + 1), (0, fake_reward("a") + 1)]
 
 
 async def test_samples_without_a_model_component_are_neither_tokenized_nor_scored(service):
@@ -512,7 +541,7 @@ async def test_samples_without_a_model_component_are_neither_tokenized_nor_score
 
 
 async def test_a_connected_client_can_request_a_newly_deployed_reward(service):
-    assert await service.rewards("a") == [97]
+    assert await service.rewards("a") == [fake_reward("a")]
     for name in ("first", "second"):
         service.deploy(quality=MODEL, **{name: RULE})
         assert await service.rewards("a", rewards=[name]) == [1]
@@ -523,7 +552,7 @@ async def test_all_components_of_a_total_use_one_weight_version(service):
     service.revisions = chain(["r1"], repeat("r2"))
     service.adapter_revisions = repeat("k1+r2")
     (score,) = await service.score({0: "a"})
-    assert score.reward == 99
+    assert score.reward == fake_reward("a") + 1 + 1  # quality + kind + brief
     assert score.revision == "r2"
     assert service.component_requests == [[{"kind", "brief"}], [{"kind"}]], "rules run only once"
     service.revisions = chain(["r1"], repeat("r2"))
@@ -598,11 +627,13 @@ async def test_reward_statistics_are_grouped_by_training_step(service):
     await gather(service.rewards(*chats), sleep(10))
     [minute] = (await service.stats.health()).latest().values()
     assert minute.n("reward") == 3, "a plain model's calls count without a step too"
+
     await service.rewards(*chats, step=7)
     service.deploy(quality=MODEL, brief=RULE)
     for step, rewards in ((8, None), (8, None), (9, ["brief"]), (9, ["quality"])):
         await service.rewards(*chats, step=step, rewards=rewards)
     await sleep(10)
+
     steps = (await service.stats.health()).latest()
     assert {i: {name: one.n for name, one in report(steps[i]).items()} for i in steps} == {
         7: {"reward": 3},
@@ -613,9 +644,11 @@ async def test_reward_statistics_are_grouped_by_training_step(service):
     assert brief.std == 0, "no sample has both"
     assert brief.saturated == 1, "no sample has both"
     assert brief.agrees == {}, "no sample has both"
+
     await service.rewards([7], [7, 8], step=10)
     await service.rewards(("Hi", "a<|im_end|><|endoftext|>"), ("Hi", "bbb"), step=11)
     await sleep(10)
+
     steps = (await service.stats.health()).latest()
     assert report(steps[10])["reward"].by_length is None, "token ids have no length"
     assert steps[11].mean(LENGTH) == 2, "stop tokens and padding do not count"
@@ -699,9 +732,10 @@ async def test_rules_run_again_if_a_new_model_reads_the_text_again(service, monk
         served_encoder.ChatEncoder, "load", lambda _: ReadingEncoder(service.last_reported)
     )
     service.deploy(quality=MODEL, brief=RULE)
+
     for tokenizer, n_requests in (("x", 1), ("x", 2), ("y", 4)):
         service.tokenizer = tokenizer
-        assert await service.rewards("a") == [98]
+        assert await service.rewards("a") == [fake_reward("a") + 1]
         assert len(service.component_requests) == n_requests
 
 
@@ -727,12 +761,14 @@ async def test_the_ingress_tokenizes_a_rejected_sample_once_per_tokenizer(
     monkeypatch.setattr(Encoder, "encode_all", count)
     monkeypatch.setattr(ingress, "BatcherClient", lambda *_, **__: service)
     scorer = ingress.ServiceScorer("app", 100, service.metrics)
+
     service.iter_results = reject
     for _ in range(3):
         assert await post("ab") == ["overloaded"] * 2
+
     service.iter_results = accept
     service.tokenizer = tokenizer
-    assert await post("bca") == [98, 99, 97]
+    assert await post("bca") == [fake_reward("b"), fake_reward("c"), fake_reward("a")]
     assert len(encoded) == n_encoded
 
 
