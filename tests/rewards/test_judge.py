@@ -5,6 +5,7 @@ import json
 import random
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from email.utils import formatdate
 
 import pytest
@@ -559,6 +560,8 @@ def test_truncation_is_detected_from_the_counts_of_a_real_tokenizer(hub_model, s
 
 
 async def test_a_cancelled_call_keeps_only_the_requests_that_another_call_shares(server, release):
+    # With several threads, the second call could render its prompts first.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     reward = judge(server, concurrency=3, prompt="{{ response }}")
     abandoned = asyncio.create_task(reward.score(*"abcdefgh"))
     waiting = asyncio.create_task(reward.score("a", "z"))
