@@ -266,7 +266,8 @@ class ScoreCall:
         """Return the next request body, or None when every item has a result."""
         left_s = None if self._deadline is None else self._deadline - self._clock()
         # The service reports the expiry of a request that it has, with the finished results.
-        is_late = left_s is not None and left_s <= (-GRACE_S if self._polling.token else 0)
+        grace_s = GRACE_S if self._polling.token else 0
+        is_late = left_s is not None and left_s <= -grace_s
         while is_late and not self.is_finished:
             self._expire()
         if self.is_finished:

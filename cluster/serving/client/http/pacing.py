@@ -16,6 +16,7 @@ PROMPT_S = 2.0
 SLOW_UPLOAD_S = 20.0
 """If an upload fails after this time, the link may be the cause."""
 MIN_BYTES_PER_S = 32 * 2**10
+"""A request's timeout allows for an upload at this rate."""
 MAX_UPLOAD_GRACE_S = 30.0
 """With this much extra time, the default `http.body_timeout_s` ends an upload first."""
 CHECK_INTERVAL_S = 1.0
