@@ -31,6 +31,7 @@ COMMITS = {
     "0.7.0": "8112b254",
     "0.8.0": "b08ee9c3",
     "0.9.0": "33a6a67b",
+    "0.10.0": "HEAD",
 }
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"

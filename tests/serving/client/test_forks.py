@@ -1,6 +1,7 @@
 """Forked and unpickled clients have connections and locks of their own."""
 
 import pickle
+from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
@@ -15,6 +16,7 @@ from cluster.serving.client import address
 from cluster.serving.http.app import build_http_app
 
 KEY = "a-key-of-this-test"
+RELEASED_CLIENTS = sorted(Path(__file__).parents[2].glob("release/*/client.pickle"))
 PROGRAM = """
 import asyncio, os, signal, sys, threading
 from cluster import AsyncHttpClient, HttpClient
@@ -148,6 +150,17 @@ def test_an_unpickled_client_outlives_the_original(listen, http_app):
         copy = pickle.loads(pickle.dumps(client))
 
     assert rewards_of(copy.score(["a"])) == rewards
+
+
+@pytest.mark.parametrize("path", RELEASED_CLIENTS, ids=lambda path: path.parent.name)
+def test_a_client_that_a_release_pickled_still_scores(path, listen, http_app, monkeypatch):
+    url = listen(http_app(keys=KEY))
+    job = SimpleNamespace(name="job", get_url=lambda _: url)
+    monkeypatch.setattr(address, "get_own_job", lambda: job)
+    monkeypatch.setenv("REWARD_API_KEY", KEY)
+
+    with pickle.loads(path.read_bytes()) as released, HttpClient(url, KEY) as current:
+        assert rewards_of(released.score(["a"])) == rewards_of(current.score(["a"]))
 
 
 def test_a_pickle_has_neither_the_address_nor_the_key_of_the_job(monkeypatch):
