@@ -274,7 +274,8 @@ def run_ppo(
             identity = identify_scorer(probe)
         else:
             identity = identify_without_model(ray.get(client.model.remote(ppo.patience_s)))
-        identity, version = identify_components(identity, probe, plan), identity.scoring_version
+        version = identity.scoring_version
+        identity = identify_components(identity, probe, plan)
         start = prepare_run_inputs(
             config, ppo, [config.prompts], run, identity, read_manifest(run.folder), plan, say
         )

@@ -279,7 +279,8 @@ class SharedGpuFactory(EngineFactory):
 
         # The limit may have grown since the download.
         gib = max(config.max_memory_gib or 0, self._limit_gib or 0)
-        config, device = replace(config, max_memory_gib=gib), resolve_device(config.device)
+        config = replace(config, max_memory_gib=gib)
+        device = resolve_device(config.device)
         while True:
             n_failed = count_failed_allocations(device)
             try:
