@@ -51,10 +51,11 @@ def test_a_freeze_during_the_last_attempt_blames_no_sample():
     [
         (rejection(400, "Use 'max_completion_tokens' instead."), 1),
         (rejection(500, "The reply is not valid JSON."), 1),
+        ((200, {}, '{"choices": []}'), 1),
         (rejection(429, **{"retry-after": "2"}), 0.3),
         (rejection(502), 0.2),
     ],
-    ids=["renamed", "unparsed", "throttled", "flaky"],
+    ids=["renamed", "unparsed", "empty", "throttled", "flaky"],
 )
 def test_rejected_probes_do_not_cost_an_endless_reply_its_substitute(response, share):
     server = GeneratedJudge(Backend(), endless=[0])

@@ -311,6 +311,8 @@ class JudgeClient:
         if status == HTTPStatus.OK:
             completion, usage = read_completion(body, self._quote)
             self._record_usage(usage, prompt="")
+            if usage is None:  # As with a 500, the small token limit may have left no valid reply.
+                return HTTPStatus.INTERNAL_SERVER_ERROR, headers, ""
             if completion.server_fault:
                 return HTTPStatus.BAD_GATEWAY, headers, ""
         return status, headers, body
