@@ -1,6 +1,7 @@
 """Forked and unpickled clients have connections and locks of their own."""
 
 import pickle
+from copy import deepcopy
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -161,6 +162,27 @@ def test_a_client_that_a_release_pickled_still_scores(path, listen, http_app, mo
 
     with pickle.loads(path.read_bytes()) as released, HttpClient(url, KEY) as current:
         assert rewards_of(released.score(["a"])) == rewards_of(current.score(["a"]))
+
+
+def test_the_copy_of_a_subclass_keeps_its_slots():
+    class Scaled(HttpClient):
+        __slots__ = ("scale",)
+
+    client = Scaled("http://127.0.0.1:1")
+    client.scale = 2
+
+    copy = deepcopy(client)
+
+    assert copy.scale == 2
+    assert copy.url == client.url
+
+
+def test_a_subclass_that_never_connects_can_be_copied():
+    class Stub(HttpClient):
+        def __init__(self):
+            self.url = "stub"
+
+    assert deepcopy(Stub()).url == "stub"
 
 
 def test_a_pickle_has_neither_the_address_nor_the_key_of_the_job(monkeypatch):

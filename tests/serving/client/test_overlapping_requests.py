@@ -1,6 +1,7 @@
 """The requests of one HTTP call overlap, in both clients and over real connections."""
 
 import asyncio
+import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from support.serving import until
 
 from cluster import AsyncHttpClient, HttpClient, Score, rewards_of
 from cluster.config import HttpConfig
-from cluster.errors import DeadlineExceeded, InvalidInput
+from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
 from cluster.serving.http.app import build_http_app
 from cluster.serving.http.polled_requests import PolledRequests
 from cluster.serving.jobs.gateway import Gateway
@@ -91,6 +92,37 @@ def test_requests_overlap_with_whole_groups_and_distinct_sample_ids(connect, ser
     assert rewards_of(results) == REWARDS
     assert ["".join(each.groups) for each in service.requests] == ["aa", "bb", "cc", "dd"]
     assert len({i for each in service.requests for i in each.sample_ids}) == len(CHATS)
+
+
+def test_the_users_own_httpx_client_stays_on_the_calling_thread(service):
+    service.n_awaited = 0
+    service.get_revision = lambda _: asyncio.sleep(0.2, "r1")
+    threads = set()
+    hooks = {"request": [lambda _: threads.add(threading.current_thread())]}
+
+    with httpx.Client(base_url=service.url, event_hooks=hooks, timeout=120) as own:
+        results = HttpClient(client=own).score(CHATS)
+
+    assert rewards_of(results) == REWARDS
+    assert threads == {threading.current_thread()}
+
+
+def test_the_users_own_pause_stays_on_the_calling_thread(service):
+    async def fail_second_request(number):
+        await asyncio.sleep(0.2)
+        if number == 1:
+            raise NotReady("the service is restarting")
+        return "r1"
+
+    service.n_awaited = 0
+    service.get_revision = fail_second_request
+    threads = set()
+
+    with HttpClient(service.url, pause=lambda _: threads.add(threading.current_thread())) as client:
+        results = client.score(CHATS)
+
+    assert rewards_of(results) == REWARDS
+    assert threads == {threading.current_thread()}
 
 
 def test_only_the_outdated_request_is_repeated_although_it_ends_last(connect, service):

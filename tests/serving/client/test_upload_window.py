@@ -13,7 +13,7 @@ from support.http import made_score
 from cluster import AsyncHttpClient, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, NotReady
-from cluster.serving.client.http import seen_progress
+from cluster.serving.client.http import seen_progress, upload_window
 from cluster.serving.client.http.response import HttpResponse
 from cluster.serving.client.http.transport import HttpTransport
 from cluster.serving.http.app import build_http_app
@@ -98,6 +98,7 @@ def network(monkeypatch):
     network = Network()
     monkeypatch.setattr(HttpTransport, "_request", network.request)
     monkeypatch.setattr(seen_progress, "_by_url", {})
+    monkeypatch.setattr(upload_window, "_balanced_until", {})
     return network
 
 
@@ -235,6 +236,16 @@ async def test_a_balancer_over_separate_services_ends_the_early_polls(network):
     await score_step(megabytes=32)
 
     assert network.n_uploaded < 1.5 * 32 * MB
+
+
+async def test_a_new_client_knows_the_balancer_that_an_earlier_one_has_found(network):
+    network.serve(n_services=7)
+    await score_step(megabytes=3, size=10_000)
+    network.n_uploaded = 0
+
+    await score_step(megabytes=3, size=10_000)
+
+    assert network.n_uploaded == pytest.approx(3 * MB, rel=0.01)
 
 
 async def test_requests_still_overlap_after_an_accepted_one_has_failed(network):

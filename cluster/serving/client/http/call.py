@@ -150,7 +150,7 @@ class ScoreCall:
         on_outage: Gets the reason of each retry, except for backpressure. The call then logs none,
             and takes the address to be right.
         window: The upload window of the client.
-        overlaps: Whether the client will call `branch`.
+        overlaps: Whether `branch` may start further requests.
 
     Raises:
         InvalidInput: A transform is invalid.
@@ -182,7 +182,7 @@ class ScoreCall:
         self._on_outage = on_outage
         self._url = url
         self._clock = clock
-        self._window = window or UploadWindow()
+        self._window = window or UploadWindow(url)
         self._overlaps = overlaps
         self._patience_s = retry_timeout_s
         self._retry_timeout_s = DEFAULT_TIMEOUT_S if retry_timeout_s is None else retry_timeout_s
@@ -232,7 +232,9 @@ class ScoreCall:
 
     def branch(self) -> ScoreCall | None:
         """Return a copy that sends the next request, once the service has accepted this one."""
-        if self._has_branched or not (self._polling.token and self._window.uses_tokens):
+        if self._has_branched or not self._overlaps:
+            return None
+        if not (self._polling.token and self._window.uses_tokens):
             return None
         request = self._state.add_branch()
         if not request:

@@ -59,6 +59,7 @@ class HttpClient(Client):
 
     Calls share the client's connections. `close`, a `with` block or garbage collection closes them.
     A forked process opens its own, and so does an unpickled copy, which has only the arguments.
+    The requests of a large call overlap, unless you pass `client` or `pause`.
     `sleep`, `wake` and `reward_plan` wait no longer than the service's `http.deadline_s` setting.
 
     Args:
@@ -93,11 +94,18 @@ class HttpClient(Client):
         self._find_service()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name not in _NOT_PICKLED}
+        default = super().__getstate__()
+        slots = default[1] if isinstance(default, tuple) else {}
+        state = {**vars(self), **slots}
+        if "_given_address" not in state:  # A subclass has not called `__init__`.
+            return state
+        return {name: value for name, value in state.items() if name not in _NOT_PICKLED}
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        vars(self).update(state)
-        self._find_service()
+        for name, value in state.items():
+            object.__setattr__(self, name, value)
+        if "_given_address" in state:
+            self._find_service()
 
     def _find_service(self) -> None:
         self._connections = Connections(self._given_client or Address.parse(*self._given_address))
@@ -153,7 +161,11 @@ class HttpClient(Client):
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
         window = self._connections.window
-        call = ScoreCall(self.url, items, options, self._patience_s, window=window, overlaps=True)
+        # Overlapping requests need threads, and the user's code may work only in the caller's.
+        overlaps = self._given_client is None and self._pause is time.sleep
+        call = ScoreCall(
+            self.url, items, options, self._patience_s, window=window, overlaps=overlaps
+        )
         self._send_all(call)
         return call.collect_results()
 

@@ -11,7 +11,8 @@ class Connections:
     """Holds an httpx client for an address, or the user's own, which is never replaced."""
 
     def __init__(self, target: Address | httpx.Client) -> None:
-        self.window = UploadWindow()
+        self._url = target.url if isinstance(target, Address) else str(target.base_url)
+        self.window = UploadWindow(self._url)
         self._target = target
         self._lock = ForkSafeLock()
         self._client: httpx.Client | None = None
@@ -31,7 +32,7 @@ class Connections:
         self.get_client().close()
 
     def _reset_after_fork(self) -> None:
-        self.window = UploadWindow()
+        self.window = UploadWindow(self._url)
         if self._client is not None and not self._client.is_closed:
             keep_forever(self._client)
             self._client = None

@@ -103,9 +103,8 @@ class Pacing:
         self._token_at = -math.inf
 
     def note_lost_token(self) -> None:
-        # A balancer spreads the requests over separate services.
         if self.asks_for_token and time.monotonic() - self._token_at < PROMPT_S:
-            self._window.suspend_tokens()
+            self._window.note_balancer()
         self.leave()
 
     def note_results(self, has_scores: bool) -> None:

@@ -94,7 +94,7 @@ class HttpTransport:
         self._closed = False
         self._on_outage = on_outage
         self._slots = RequestSlots()
-        self._window = UploadWindow()
+        self._window = UploadWindow(self.url)
         self._merges_only_singles = False
         watch_forks(self)
 
@@ -356,7 +356,7 @@ class HttpTransport:
             ssl_context = self._address.make_ssl_context() or True
             self._loop = loop
             self._slots = RequestSlots()
-            self._window = UploadWindow()
+            self._window = UploadWindow(self.url)
             self._session = aiohttp.ClientSession(
                 timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
                 response_class=_make_response_class(self._in_flight),

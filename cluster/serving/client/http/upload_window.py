@@ -40,6 +40,9 @@ TRIAL_BACKOFF = 3
 NO_TOKENS_S = 600.0
 """How long a client does without early tokens, once they have proved useless."""
 
+_balanced_until: dict[str, float] = {}
+"""The same time for each URL of a balancer. Clients share it, because finding one repeats work."""
+
 
 class Stage(Enum):
     WAITING = auto()
@@ -86,10 +89,11 @@ class UploadWindow:
         has_seen_token: Whether the service has shown that it supports polling.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, url: str) -> None:
         self.moved_at = -math.inf
         self.failure = Failure()
         self.has_seen_token = False
+        self._url = url
         self._lock = threading.RLock()
         self._numbers = itertools.count()
         self._queue: list[Upload] = []
@@ -103,10 +107,15 @@ class UploadWindow:
     @property
     def uses_tokens(self) -> bool:
         """Whether requests should ask for their tokens at once."""
-        return time.monotonic() >= self._no_tokens_until
+        balanced_until = _balanced_until.get(self._url, -math.inf)
+        return time.monotonic() >= max(self._no_tokens_until, balanced_until)
+
+    def note_balancer(self) -> None:
+        """Note that polls do not find their requests, because they reach separate services."""
+        _balanced_until[self._url] = time.monotonic() + NO_TOKENS_S
 
     def suspend_tokens(self) -> None:
-        """Note that the service gives no tokens, or that polls do not find their requests."""
+        """Note that the service gives no tokens."""
         self._no_tokens_until = time.monotonic() + NO_TOKENS_S
 
     def enter(self, upload: Upload, needs_token: bool) -> None:
