@@ -177,6 +177,18 @@ def test_the_copy_of_a_subclass_keeps_its_slots():
     assert copy.url == client.url
 
 
+def test_the_copy_of_a_subclass_keeps_the_value_behind_a_property():
+    class Scaled(HttpClient):
+        @property
+        def scale(self):
+            return vars(self)["scale"]
+
+    client = Scaled("http://127.0.0.1:1")
+    vars(client)["scale"] = 2
+
+    assert deepcopy(client).scale == 2
+
+
 def test_a_subclass_that_never_connects_can_be_copied():
     class Stub(HttpClient):
         def __init__(self):

@@ -5,6 +5,7 @@ results = HttpClient("http://host:8000", key).score([(prompt, response)])
 
 from __future__ import annotations
 
+import inspect
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -103,7 +104,10 @@ class HttpClient(Client):
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         for name, value in state.items():
-            object.__setattr__(self, name, value)
+            if inspect.ismemberdescriptor(getattr(type(self), name, None)):  # a subclass's slot
+                object.__setattr__(self, name, value)
+            else:
+                vars(self)[name] = value
         if "_given_address" in state:
             self._find_service()
 
