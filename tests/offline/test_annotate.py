@@ -13,7 +13,7 @@ import ray
 from click.testing import CliRunner
 from support.groups import read_lines, write_lines
 from support.legacy import make_legacy
-from support.trained import save_eos_adapter
+from support.trained import add_sign_of_trl, save_eos_adapter
 
 from cluster import EngineConfig, OfflineScorer, annotate_file
 from cluster.cli import main
@@ -140,7 +140,7 @@ def test_rows_of_an_adapter_that_was_read_at_another_token_are_rescored(
     with pytest.raises(KeyboardInterrupt):
         annotate_file(str(SOURCE), OUT, config, adapter=adapter, part_rows=30, on_row=interrupt)
 
-    (folder / "training_args.bin").touch()
+    add_sign_of_trl(folder)
     report = annotate_file(str(SOURCE), OUT, config, adapter=adapter)
     annotate_file(str(SOURCE), Path("whole"), config, adapter=adapter)
 

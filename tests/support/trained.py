@@ -5,6 +5,7 @@ import math
 import re
 
 import pytest
+import torch
 from support.checkpoints import edit_config, save_adapter
 from transformers import AutoTokenizer
 
@@ -31,6 +32,16 @@ def follow_advice(warning, key, folder):
 
 def list_warnings(caplog):
     return [each.getMessage() for each in caplog.records if each.name.endswith(".ambiguities")]
+
+
+def add_sign_of_trl(folder, name="README.md"):
+    """Add the model card or the training_args.bin of TRL's `RewardTrainer`."""
+    if name == "README.md":
+        (folder / name).write_text("---\ntags:\n- trl\n---\n")
+        return
+    from trl import RewardConfig  # Importing it takes seconds.
+
+    torch.save(RewardConfig(use_cpu=True, bf16=False, report_to=[]), folder / name)
 
 
 def save_eos_adapter(folder, base):

@@ -23,9 +23,12 @@ from cluster.engine.checkpoint.model_files import (
 from cluster.errors import ModelRefused
 
 _RUN_MANIFEST = "made_from.json"
-_TRAINER_FILES = ("trainer_state.json", "training_args.bin")
+_TRAINING_ARGUMENTS = "training_args.bin"
+_TRAINER_FILES = ("trainer_state.json", _TRAINING_ARGUMENTS)
+_TRL_MODULE = b"trl.trainer."
+"""torch.save does not compress, so this shows in a file that holds one of TRL's configs."""
 _MODEL_CARD = "README.md"
-_TRAINER_TAG = re.compile(r"^\s*- (trl|generated_from_trainer)$", re.MULTILINE)
+_TRAINER_TAG = re.compile(r"^\s*- (trl|generated_from_trainer)\r?$", re.MULTILINE)
 
 
 class Framework(StrEnum):
@@ -64,10 +67,29 @@ def is_saved_by_trainer(config: EngineConfig) -> bool:
     """Return whether the files show TRL or Transformers' `Trainer`, on which TRL builds."""
     if any(_has_file(config, name) for name in _TRAINER_FILES):
         return True
-    card = _has_file(config, _MODEL_CARD) and find_file(config, _MODEL_CARD)
-    text = card.read_text("utf-8", errors="replace") if card else ""
+    return bool(_list_trainer_tags(config))
+
+
+def is_saved_by_trl(config: EngineConfig) -> bool:
+    """Return whether the files show TRL, and not just `Trainer`."""
+    if "trl" in _list_trainer_tags(config):
+        return True
+    return _TRL_MODULE in _read_bytes(config, _TRAINING_ARGUMENTS)
+
+
+def _list_trainer_tags(config: EngineConfig) -> list[str]:
+    text = _read_bytes(config, _MODEL_CARD).decode("utf-8", errors="replace")
     metadata = text.partition("\n---")[0] if text.startswith("---") else ""
-    return _TRAINER_TAG.search(metadata) is not None
+    return _TRAINER_TAG.findall(metadata)
+
+
+def _read_bytes(config: EngineConfig, name: str) -> bytes:
+    """Return the content of a file that the model loads without, or nothing if it is unreadable."""
+    path = find_file(config, name) if _has_file(config, name) else None
+    try:
+        return path.read_bytes() if path else b""
+    except OSError:
+        return b""
 
 
 def _has_file(config: EngineConfig, name: str) -> bool:

@@ -14,7 +14,7 @@ from cluster.config import EngineConfig
 from cluster.engine.checkpoint.frameworks import (
     Framework,
     detect_framework,
-    is_saved_by_trainer,
+    is_saved_by_trl,
     read_swift_arguments,
 )
 from cluster.engine.checkpoint.head_detection import (
@@ -144,7 +144,8 @@ def _find_pad_source(adapter: EngineConfig) -> PadSource:
     if detect_framework(adapter) is Framework.SWIFT:
         return "tokenizer-or-eos"
     has_tokenizer = select_tokenizer_source(adapter) is adapter
-    return "tokenizer" if has_tokenizer and is_saved_by_trainer(adapter) else "config"
+    # A plain `Trainer` saves the same files whether or not the model had its tokenizer's pad token.
+    return "tokenizer" if has_tokenizer and is_saved_by_trl(adapter) else "config"
 
 
 def _find_swift_ending(arguments: dict[str, Any]) -> Ending:

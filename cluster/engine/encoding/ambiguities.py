@@ -84,10 +84,10 @@ def _check_padding(
     now, other = ("before", "at") if end.count_skipped(used) else ("at", "before")
     message = (
         f"The files of {trained.model!r} do not show at which token it was trained. Its reward is "
-        f"read {now} a chat's final {last}. If training padded with {pad}, as TRL and ms-swift "
-        f'would, it must be read {other} that token: set "pad_token_id": {likely} in the '
-        f"config.json of {full_model.model!r}. If the present reading is right, set "
-        f'"{ENDING_KEY}": "{input_format.ending}" there.'
+        f"read {now} a chat's final {last}. If the model's pad token in training was {pad}, as "
+        f"under TRL and ms-swift, it must be read {other} that token: set "
+        f'"pad_token_id": {likely} in the config.json of {full_model.model!r}. If the present '
+        f'reading is right, set "{ENDING_KEY}": "{input_format.ending}" there.'
     )
     if adapter:
         message += " That file also applies to the base model and its other adapters."

@@ -18,7 +18,7 @@ from support.http_server import listening
 from support.hub_server import hub_app
 from support.permissions import UNPRIVILEGED_PYTHON
 from support.serve_command import run
-from support.trained import save_eos_adapter
+from support.trained import add_sign_of_trl, save_eos_adapter
 
 from cluster import EngineConfig, OfflineScorer
 from cluster.doctor import model_checks
@@ -98,7 +98,7 @@ def test_an_adapters_trainer_is_recognized_as_in_a_folder(hub, tmp_path, smalles
         return ChatEncoder.load(EngineConfig(model=str(model))).encode(CHATS[0]).n_tokens
 
     folder = save_eos_adapter(tmp_path / "adapter", smallest_checkpoint)
-    (folder / sign).write_text("---\ntags:\n- trl\n---\n")
+    add_sign_of_trl(folder, sign)
     hub.commits[FIRST] = folder
     without_eos = count_tokens(smallest_checkpoint) - 1
 

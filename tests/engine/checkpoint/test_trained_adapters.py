@@ -7,11 +7,17 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from peft import AutoPeftModelForSequenceClassification
+from peft import AutoPeftModelForSequenceClassification, LoraConfig, get_peft_model
 from support.checkpoints import edit_config
 from support.trained import as_trained, configure, follow_advice, list_warnings
 from trainers.reward_models.toys import CHATS, SPARE, read_template, save_base
-from transformers import AutoTokenizer
+from transformers import (
+    AutoModelForSequenceClassification,
+    AutoTokenizer,
+    DataCollatorWithPadding,
+    Trainer,
+    TrainingArguments,
+)
 
 from cluster import OfflineScorer, rewards_of
 from cluster.doctor import model_checks
@@ -75,6 +81,34 @@ def load(request):
     return load
 
 
+def train_with_plain_trainer(folder, passes_tokenizer):
+    """Pad with EOS. `Trainer` sets the model's pad token only if it is given the tokenizer."""
+    base = save_base(folder / "base", "llama3")
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    tokenizer.pad_token = tokenizer.eos_token
+    rows = tokenizer.apply_chat_template(CHATS)["input_ids"]
+    torch.manual_seed(0)
+    model = AutoModelForSequenceClassification.from_pretrained(
+        str(base), num_labels=1, dtype=torch.float32
+    )
+    model = get_peft_model(model, LoraConfig(task_type="SEQ_CLS"))
+    adapter = folder / "adapter"
+    settings = {"max_steps": 2, "per_device_train_batch_size": 1, "use_cpu": True, "report_to": []}
+    trainer = Trainer(
+        model,
+        TrainingArguments(str(adapter), **settings),
+        data_collator=DataCollatorWithPadding(tokenizer),
+        train_dataset=[{"input_ids": ids, "labels": 1.0} for ids in rows],
+        processing_class=tokenizer if passes_tokenizer else None,
+    )
+
+    trainer.train()
+    model.eval()
+    rewards = [model(torch.tensor([ids])).logits.item() for ids in rows]
+    trainer.save_model()
+    return SimpleNamespace(base=base, adapter=adapter, rewards=as_trained(rewards))
+
+
 def score_folder(folder, **settings):
     return rewards_of(OfflineScorer.load(configure(folder, **settings)).score(CHATS))
 
@@ -119,6 +153,16 @@ def test_every_input_is_read_as_in_training(train, load, caplog, pad_token, base
     assert (turns.scoring_version != SCORING_VERSION) == is_moved
     assert isinstance(score([[tokenizer.pad_token_id]])[0], InvalidInput)
     assert not list_warnings(caplog)
+
+
+def test_an_unreadable_tensor_fails_only_its_sample(train):
+    run = train()
+    without_data = torch.empty(3, dtype=torch.long, device="meta")
+
+    error, *scores = OfflineScorer.load(configure(run.adapter)).score([without_data, *CHATS])
+
+    assert isinstance(error, InvalidInput)
+    assert rewards_of(scores) == run.rewards
 
 
 def test_eos_is_padding_only_after_the_end_of_the_turn(train, load):
@@ -228,6 +272,22 @@ def test_an_adapter_without_evidence_keeps_its_rewards_and_warns(train, load, ca
 
     edit_config(run.base, reward_cluster_ending=...)
     follow_advice(warning, "pad_token_id", run.base)
+    assert rewards_of(load(run)(CHATS)) == run.rewards
+    assert list_warnings(caplog) == [warning]
+
+
+@pytest.mark.parametrize(
+    ("passes_tokenizer", "setting"), [(False, "reward_cluster_ending"), (True, "pad_token_id")]
+)
+def test_a_plain_trainers_adapter_keeps_its_rewards_and_warns(
+    tmp_path, load, caplog, passes_tokenizer, setting
+):
+    run = train_with_plain_trainer(tmp_path, passes_tokenizer)
+
+    assert rewards_of(load(run)(CHATS)) == score_last_tokens(run, tokenize(run))
+    [warning] = list_warnings(caplog)
+
+    follow_advice(warning, setting, run.base)
     assert rewards_of(load(run)(CHATS)) == run.rewards
     assert list_warnings(caplog) == [warning]
 

@@ -16,7 +16,7 @@ from support.architectures import save_random
 from support.checkpoints import edit_config, edit_weights, save_adapter
 from support.scoring import load_engine
 from support.serving import config_file
-from support.trained import save_eos_adapter
+from support.trained import add_sign_of_trl, save_eos_adapter
 from transformers import AutoTokenizer
 
 from cluster.config import EngineConfig, FakeGpuConfig
@@ -180,7 +180,7 @@ def test_vllm_gets_an_adapters_ids_without_its_pad_token(folder, tmp_path, monke
     monkeypatch.setattr(vllm_backend, "WorkerProcess", lambda: Mock(call=reward_last_id))
     monkeypatch.setattr(vllm_backend, "compute_expected", lambda *_: None)
     adapter = save_eos_adapter(tmp_path / "adapter", folder)
-    (adapter / "training_args.bin").touch()
+    add_sign_of_trl(adapter)
     eos_id = AutoTokenizer.from_pretrained(adapter).eos_token_id
     ids = np.array([10, 11, eos_id], np.int32)
 
