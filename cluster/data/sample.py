@@ -143,7 +143,12 @@ def is_tensor(value: Any) -> bool:
 
 def unpack_tensor(value: Any) -> Any:
     """Convert a tensor on any device to an array, which a process without torch can read."""
-    return np.array(value.tolist()) if is_tensor(value) else value
+    if not is_tensor(value):
+        return value
+    try:
+        return np.array(value.tolist())
+    except RuntimeError:  # It is sparse or has no data, which only its own sample should pay for.
+        return value
 
 
 def unpack_array(value: Any) -> Any:
