@@ -1,7 +1,8 @@
 """Forked and unpickled clients have connections and locks of their own."""
 
+import copy
 import pickle
-from copy import deepcopy
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -148,9 +149,9 @@ def test_a_fork_of_a_ray_driver_is_told_to_use_http(port_service, lone_env):
 def test_an_unpickled_client_outlives_the_original(listen, http_app):
     with HttpClient(listen(http_app(keys=KEY)), KEY) as client:
         rewards = rewards_of(client.score(["a"]))
-        copy = pickle.loads(pickle.dumps(client))
+        unpickled = pickle.loads(pickle.dumps(client))
 
-    assert rewards_of(copy.score(["a"])) == rewards
+    assert rewards_of(unpickled.score(["a"])) == rewards
 
 
 @pytest.mark.parametrize("path", RELEASED_CLIENTS, ids=lambda path: path.parent.name)
@@ -171,10 +172,10 @@ def test_the_copy_of_a_subclass_keeps_its_slots():
     client = Scaled("http://127.0.0.1:1")
     client.scale = 2
 
-    copy = deepcopy(client)
+    copied = copy.deepcopy(client)
 
-    assert copy.scale == 2
-    assert copy.url == client.url
+    assert copied.scale == 2
+    assert copied.url == client.url
 
 
 def test_the_copy_of_a_subclass_keeps_the_value_behind_a_property():
@@ -186,7 +187,54 @@ def test_the_copy_of_a_subclass_keeps_the_value_behind_a_property():
     client = Scaled("http://127.0.0.1:1")
     vars(client)["scale"] = 2
 
-    assert deepcopy(client).scale == 2
+    assert copy.deepcopy(client).scale == 2
+
+
+class PicklesByUrl:
+    def __getstate__(self):
+        return {"url": self.url}
+
+    def __setstate__(self, state):
+        self.__init__(state["url"])
+
+
+class MixinFirst(PicklesByUrl, HttpClient):
+    pass
+
+
+class MixinLast(HttpClient, PicklesByUrl):
+    pass
+
+
+@pytest.mark.parametrize("cls", [MixinFirst, MixinLast])
+def test_a_subclass_may_pickle_itself(cls):
+    client = cls("http://127.0.0.1:1")
+    client.lock = threading.Lock()
+
+    assert pickle.loads(pickle.dumps(client)).url == client.url
+
+
+def test_a_subclass_may_restore_its_copy_itself(listen, http_app):
+    class Cached(HttpClient):
+        def __setstate__(self, state):
+            vars(self).update(state, cache={})
+
+    with Cached(listen(http_app())) as client:
+        assert rewards_of(copy.copy(client).score(["a"])) == rewards_of(client.score(["a"]))
+
+
+def test_datasets_does_not_cache_the_rewards_of_earlier_weights(listen, http_app, scorer, tmp_path):
+    from datasets import Dataset, load_from_disk  # Importing it takes seconds.
+
+    Dataset.from_list([{"text": "a"}]).save_to_disk(tmp_path)
+    client = HttpClient(listen(http_app()))
+
+    def add_reward(row):
+        return {"reward": client.score([row["text"]])[0].reward}
+
+    for reward in (1.0, 2.0):
+        scorer.instead = [made_score(reward)]
+        assert load_from_disk(tmp_path).map(add_reward)[0]["reward"] == reward
 
 
 def test_a_subclass_that_never_connects_can_be_copied():
@@ -194,7 +242,7 @@ def test_a_subclass_that_never_connects_can_be_copied():
         def __init__(self):
             self.url = "stub"
 
-    assert deepcopy(Stub()).url == "stub"
+    assert copy.deepcopy(Stub()).url == "stub"
 
 
 def test_a_pickle_has_neither_the_address_nor_the_key_of_the_job(monkeypatch):

@@ -5,7 +5,6 @@ results = HttpClient("http://host:8000", key).score([(prompt, response)])
 
 from __future__ import annotations
 
-import inspect
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -13,7 +12,8 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsIndex
+from uuid import uuid4
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.serving.calls import CallOptions, ScoreResult
@@ -94,22 +94,19 @@ class HttpClient(Client):
         self._timeout_s = DEFAULT_TIMEOUT_S if patience_s is None else patience_s
         self._find_service()
 
-    def __getstate__(self) -> dict[str, Any]:
-        default = super().__getstate__()
-        slots = default[1] if isinstance(default, tuple) else {}
-        state = {**vars(self), **slots}
-        if "_given_address" not in state:  # A subclass has not called `__init__`.
-            return state
-        return {name: value for name, value in state.items() if name not in _NOT_PICKLED}
-
-    def __setstate__(self, state: Mapping[str, Any]) -> None:
-        for name, value in state.items():
-            if inspect.ismemberdescriptor(getattr(type(self), name, None)):  # a subclass's slot
-                object.__setattr__(self, name, value)
-            else:
-                vars(self)[name] = value
-        if "_given_address" in state:
-            self._find_service()
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        has_own_pickling = (
+            hasattr(self, "__setstate__") or type(self).__reduce__ is not object.__reduce__
+        )
+        if has_own_pickling or "_connections" not in vars(self):
+            return super().__reduce_ex__(protocol)
+        state: Any = self.__getstate__()
+        attributes, slots = state if isinstance(state, tuple) else (state, {})
+        kept = {name: value for name, value in attributes.items() if name not in _NOT_PICKLED}
+        # `datasets.map` caches results under a hash of the pickle, but the weights can change.
+        salt = uuid4().hex
+        arguments = type(self), self._given_address, self._given_client, salt
+        return _reconnect, arguments, (kept, slots)
 
     def _find_service(self) -> None:
         self._connections = Connections(self._given_client or Address.parse(*self._given_address))
@@ -295,6 +292,17 @@ class HttpClient(Client):
             self.close()
         except Exception:  # the interpreter may be shutting down
             return
+
+
+def _reconnect(
+    cls: type[HttpClient], address: tuple[str, str | None], client: httpx.Client | None, _salt: str
+) -> HttpClient:
+    """Begin a copy of a client. Stored pickles refer to this function by name."""
+    copied = cls.__new__(cls)
+    copied._given_address = address
+    copied._given_client = client
+    copied._find_service()
+    return copied
 
 
 def _trace_body(on_sent: Callable[[], None], event: str, _: object) -> None:
