@@ -107,6 +107,20 @@ def test_the_users_own_httpx_client_stays_on_the_calling_thread(service):
     assert threads == {threading.current_thread()}
 
 
+def test_the_users_own_httpx_client_sees_no_poll_in_a_short_call(service):
+    service.n_awaited = 0
+    service.get_revision = lambda _: asyncio.sleep(0.05, "r1")
+    statuses = []
+    hooks = {"response": [lambda response: statuses.append(response.status_code)]}
+    three_megabytes = "Hi " * 10**6
+
+    with httpx.Client(base_url=service.url, event_hooks=hooks, timeout=120) as own:
+        results = HttpClient(client=own).score([("7", three_megabytes)])
+
+    assert rewards_of(results) == [7]
+    assert statuses == [200]
+
+
 def test_the_users_own_pause_stays_on_the_calling_thread(service):
     async def fail_second_request(number):
         await asyncio.sleep(0.2)

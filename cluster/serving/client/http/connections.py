@@ -11,9 +11,8 @@ class Connections:
     """Holds an httpx client for an address, or the user's own, which is never replaced."""
 
     def __init__(self, target: Address | httpx.Client) -> None:
-        self._url = target.url if isinstance(target, Address) else str(target.base_url)
-        self.window = UploadWindow(self._url)
         self._target = target
+        self.window = self._make_window()
         self._lock = ForkSafeLock()
         self._client: httpx.Client | None = None
         watch_forks(self)
@@ -31,8 +30,14 @@ class Connections:
         """Close this process's connections permanently."""
         self.get_client().close()
 
+    def _make_window(self) -> UploadWindow:
+        if isinstance(self._target, Address):
+            return UploadWindow(self._target.url)
+        # The user's hooks and transports may expect results in the response to a short request.
+        return UploadWindow(str(self._target.base_url), allows_tokens=False)
+
     def _reset_after_fork(self) -> None:
-        self.window = UploadWindow(self._url)
+        self.window = self._make_window()
         if self._client is not None and not self._client.is_closed:
             keep_forever(self._client)
             self._client = None

@@ -89,7 +89,7 @@ class UploadWindow:
         has_seen_token: Whether the service has shown that it supports polling.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, allows_tokens: bool = True) -> None:
         self.moved_at = -math.inf
         self.failure = Failure()
         self.has_seen_token = False
@@ -102,7 +102,7 @@ class UploadWindow:
         self._room = math.inf
         self._rejected_at = -math.inf
         self._full_since = math.inf
-        self._no_tokens_until = -math.inf
+        self._no_tokens_until = -math.inf if allows_tokens else math.inf
 
     @property
     def uses_tokens(self) -> bool:
