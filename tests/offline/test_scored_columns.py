@@ -147,6 +147,13 @@ def test_predictions_hide_neither_another_edit_nor_renamed_responses(scored):
     assert list_best("select in out", [edited, renamed]) == [[PROMPT, "b"], [PROMPT, GOOD]]
 
 
+@pytest.mark.parametrize("emptied", [None, []])
+def test_responses_may_move_to_predictions_and_leave_an_empty_cell(scored, emptied):
+    moved = scored | {"predictions": scored["code"], "code": emptied}
+
+    assert list_best("select in out", [moved]) == [[PROMPT, GOOD]]
+
+
 @pytest.mark.parametrize("field", ["response", "messages"])
 def test_an_added_prediction_does_not_replace_a_single_response(field):
     texts = [BAD, GOOD]

@@ -11,6 +11,8 @@ const RESPONSES = [
 const SAMPLES = ["all_generated_responses", "samples"];
 /** These may hold the reference, so they are not trusted beside a column that looks like a generation. */
 const REFERENCES = ["output", "answer", "answers"];
+/** @param {unknown} cell */
+const isCleared = (cell) => cell == null || (Array.isArray(cell) && !cell.length);
 /** Beside the scored responses, these usually hold extracted answers. */
 const EXTRACTED = ["prediction", "predictions", "predict"];
 const GENERATION = /^((model|llm|generated|predicted|raw)_)?(response|completion|output|generation|pred(ict|iction)?)s?$|^(model|llm|generated|predicted)_(answer|solution|text)s?$/;
@@ -46,7 +48,7 @@ function withEdits(row, key, scored, present) {
   for (const field of Object.keys(scored).filter((name) => scored[name])) {
     const isTakenApart = field === "messages" && key === "reward" && isRewritten(row, parsed(row[scored[field] ?? ""]));
     const names = isTakenApart ? [...CHATS, ...namesOf("response", key)] : namesOf(field, key);
-    const isKept = Object.keys(row).some((name) => name.toLowerCase() === scored[field]?.toLowerCase() && row[name] != null);
+    const isKept = Object.keys(row).some((name) => name.toLowerCase() === scored[field]?.toLowerCase() && !isCleared(row[name]));
     const certain = names.filter((name) => !(isKept && EXTRACTED.includes(name)));
     const columns = certain.flatMap((name) => added.filter((each) => each.toLowerCase() === name));
     const edit = columns.find((name) => canSupply(row[name], name.toLowerCase(), field, key));

@@ -104,6 +104,11 @@ def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns 
     return {**_follow_record(row, key, record[key], replaced), **named}
 
 
+def _is_cleared(cell: object) -> bool:
+    """An empty text is not cleared, because it can be the response that was scored."""
+    return cell is None or (isinstance(cell, list) and not cell)
+
+
 def _follow_record(
     row: Mapping[str, Any], key: str, recorded: Columns, replaced: set[str]
 ) -> dict[str, str]:
@@ -117,7 +122,7 @@ def _follow_record(
         source = _find_column(row, recorded_source)
         added = edits.get(field, [])
         # Without the scored column, such a name is what the user has renamed it to.
-        is_kept = row.get(source) is not None
+        is_kept = not _is_cleared(row.get(source))
         certain = [name for name in added if not (is_kept and may_hold_extracted_answers(name))]
         edits_win = has_present and bool(certain)
         if edits_win:

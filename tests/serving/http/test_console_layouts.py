@@ -49,6 +49,9 @@ def test_added_predictions_are_not_shown_as_the_responses(page, explore, tmp_pat
 
     assert shown == [[PROMPT, [BAD, GOOD]]]
 
+    moved = row | {"predictions": row["code"], "code": []}
+    assert page.evaluate(READ_TEXTS, [moved]) == shown
+
 
 @pytest.mark.parametrize(
     "row",
