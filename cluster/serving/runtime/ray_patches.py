@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
+from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
 from unittest.mock import patch
 
@@ -350,6 +351,7 @@ def get_unchecked_handle(deployment: str, app: str) -> Any:
     from ray import serve
 
     _resend_state_to_new_handles()
+    allow_concurrent_configs()
     with optional_patch("get a handle without waiting for Serve's controller"):
         return serve.get_deployment_handle(deployment, app, _check_exists=False)
     return serve.get_deployment_handle(deployment, app)  # type: ignore[unreachable]
@@ -362,6 +364,7 @@ def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
     """
     # Remove when `_run_router_in_separate_loop` is a public option of a handle.
     _resend_state_to_new_handles()
+    allow_concurrent_configs()
     untyped: Any = handle
     if getattr(untyped, "is_initialized", True) is False:
         with optional_patch("route calls on the caller's event loop, which is faster,"):
@@ -401,6 +404,29 @@ def _notify_unless_stopped(poll: Any, listener: Callable[[Any], None], update: A
     """Drop a stopped poll's late response, which would overwrite the shared poll's newer one."""
     if poll.is_running:
         listener(update)
+
+
+@cache
+def allow_concurrent_configs() -> None:
+    """Let two threads read a deployment's config at once, as a new handle and `serve.status` do.
+
+    Each registers the module of the autoscaling policy with cloudpickle, and then unregisters it.
+    The second to finish would raise ValueError.
+    """
+    # Remove when Serve's configs hold a lock while they pickle a policy or a router.
+    with optional_patch("read Serve's configs in several threads"):
+        from ray.serve import config
+
+        untyped: Any = config
+        members = vars(untyped.cloudpickle)
+        unregister = untyped.cloudpickle.unregister_pickle_by_value
+
+        def unregister_if_registered(module: ModuleType) -> None:
+            with suppress(ValueError):
+                unregister(module)
+
+        replaced = {"unregister_pickle_by_value": unregister_if_registered}
+        untyped.cloudpickle = SimpleNamespace(**members | replaced)
 
 
 def stop_routers() -> None:

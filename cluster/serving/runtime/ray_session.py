@@ -342,6 +342,7 @@ def guard_serve_call() -> Iterator[None]:
     """
     from ray.serve.exceptions import RayServeException
 
+    ray_patches.allow_concurrent_configs()
     try:
         with ray_patches.preserve_log_filter():
             ray_private.wait_for_controller(CONTROLLER_TIMEOUT_S)

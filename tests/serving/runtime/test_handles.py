@@ -2,10 +2,15 @@
 
 import asyncio
 import os
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import ModuleType
 
 import pytest
 import ray
 from ray import serve
+from ray.serve.config import AutoscalingPolicy
 from ray.serve.handle import DeploymentHandle
 from support.processes import actors
 from support.serving import TEST_TIMEOUT_S
@@ -65,3 +70,25 @@ async def test_a_second_handle_works_if_the_replicas_change_before_its_first_upd
         deliver(outdated)
         await asyncio.sleep(0)
         assert await wait_for_pid(second, other_than=old) == new
+
+
+def test_two_threads_can_read_an_autoscaling_config_at_once(monkeypatch):
+    """A handle's first call reads its deployment's config, and so does `serve.status`."""
+    both_are_pickling = threading.Barrier(2, timeout=TEST_TIMEOUT_S)
+
+    class Policy:
+        def __reduce__(self):
+            both_are_pickling.wait()
+            return dict, ()
+
+    policies = ModuleType("policies")
+    policies.policy = Policy()
+    monkeypatch.setitem(sys.modules, "policies", policies)
+    route_on_current_loop(object())
+
+    with ThreadPoolExecutor(2) as pool:
+        reads = [
+            pool.submit(AutoscalingPolicy, policy_function="policies.policy") for _ in range(2)
+        ]
+
+    assert [read.result().policy_function for read in reads] == ["policies.policy"] * 2
