@@ -37,7 +37,7 @@ def list_warnings(caplog):
 def add_sign_of_trl(folder, name="README.md"):
     """Add the model card or the training_args.bin of TRL's `RewardTrainer`."""
     if name == "README.md":
-        (folder / name).write_text("---\ntags:\n- trl\n---\n")
+        (folder / name).write_text("---\ntags:\n- trl\n---\n- TRL: 1.21.0\n")
         return
     from trl import RewardConfig  # Importing it takes seconds.
 

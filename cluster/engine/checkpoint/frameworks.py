@@ -25,10 +25,12 @@ from cluster.errors import ModelRefused
 _RUN_MANIFEST = "made_from.json"
 _TRAINING_ARGUMENTS = "training_args.bin"
 _TRAINER_FILES = ("trainer_state.json", _TRAINING_ARGUMENTS)
-_TRL_MODULE = b"trl.trainer."
-"""torch.save does not compress, so this shows in a file that holds one of TRL's configs."""
 _MODEL_CARD = "README.md"
-_TRAINER_TAG = re.compile(r"^\s*- (trl|generated_from_trainer)\r?$", re.MULTILINE)
+_TRAINER_TAG = re.compile(r"^\s*- (trl|generated_from_trainer)$", re.MULTILINE)
+_TRL_VERSION = re.compile(r"^- TRL: (\d+)\.(\d+)", re.MULTILINE)
+_TRL_SETS_PAD_TOKEN = (0, 24)
+_REWARD_CONFIG_FIELDS = (b"center_rewards_coefficient", b"chat_template_path")
+"""`RewardConfig` has both since that version. torch.save does not compress their names."""
 
 
 class Framework(StrEnum):
@@ -67,20 +69,25 @@ def is_saved_by_trainer(config: EngineConfig) -> bool:
     """Return whether the files show TRL or Transformers' `Trainer`, on which TRL builds."""
     if any(_has_file(config, name) for name in _TRAINER_FILES):
         return True
-    return bool(_list_trainer_tags(config))
+    card = _read_model_card(config)
+    metadata = card.partition("\n---")[0] if card.startswith("---") else ""
+    return _TRAINER_TAG.search(metadata) is not None
 
 
-def is_saved_by_trl(config: EngineConfig) -> bool:
-    """Return whether the files show TRL, and not just `Trainer`."""
-    if "trl" in _list_trainer_tags(config):
-        return True
-    return _TRL_MODULE in _read_bytes(config, _TRAINING_ARGUMENTS)
+def has_trl_set_pad_token(config: EngineConfig) -> bool:
+    """Return whether the files show a TRL that gives the model its tokenizer's pad token.
+
+    Earlier versions and a plain `Trainer` save the same files whichever pad token the model had.
+    """
+    if version := _TRL_VERSION.search(_read_model_card(config)):
+        return tuple(map(int, version.groups())) >= _TRL_SETS_PAD_TOKEN
+    arguments = _read_bytes(config, _TRAINING_ARGUMENTS)
+    return all(name in arguments for name in _REWARD_CONFIG_FIELDS)
 
 
-def _list_trainer_tags(config: EngineConfig) -> list[str]:
+def _read_model_card(config: EngineConfig) -> str:
     text = _read_bytes(config, _MODEL_CARD).decode("utf-8", errors="replace")
-    metadata = text.partition("\n---")[0] if text.startswith("---") else ""
-    return _TRAINER_TAG.findall(metadata)
+    return text.replace("\r\n", "\n")
 
 
 def _read_bytes(config: EngineConfig, name: str) -> bytes:

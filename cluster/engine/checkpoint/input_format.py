@@ -14,7 +14,7 @@ from cluster.config import EngineConfig
 from cluster.engine.checkpoint.frameworks import (
     Framework,
     detect_framework,
-    is_saved_by_trl,
+    has_trl_set_pad_token,
     read_swift_arguments,
 )
 from cluster.engine.checkpoint.head_detection import (
@@ -144,8 +144,7 @@ def _find_pad_source(adapter: EngineConfig) -> PadSource:
     if detect_framework(adapter) is Framework.SWIFT:
         return "tokenizer-or-eos"
     has_tokenizer = select_tokenizer_source(adapter) is adapter
-    # A plain `Trainer` saves the same files whether or not the model had its tokenizer's pad token.
-    return "tokenizer" if has_tokenizer and is_saved_by_trl(adapter) else "config"
+    return "tokenizer" if has_tokenizer and has_trl_set_pad_token(adapter) else "config"
 
 
 def _find_swift_ending(arguments: dict[str, Any]) -> Ending:

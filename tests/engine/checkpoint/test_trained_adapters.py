@@ -276,6 +276,16 @@ def test_an_adapter_without_evidence_keeps_its_rewards_and_warns(train, load, ca
     assert list_warnings(caplog) == [warning]
 
 
+@pytest.mark.parametrize("card", ["- TRL: 0.23.1", "- TRL: 0.9.6", ""])
+def test_a_trl_that_may_not_have_set_the_pad_token_moves_no_reward(train, caplog, card):
+    run = train()
+    (run.adapter / "README.md").write_text(f"---\ntags:\n- trl\n---\n{card}\n")
+    torch.save({"center_rewards_coefficient": None}, run.adapter / "training_args.bin")
+
+    assert score_folder(run.adapter) == score_last_tokens(run, tokenize(run))
+    assert len(list_warnings(caplog)) == 1
+
+
 @pytest.mark.parametrize(
     ("passes_tokenizer", "setting"), [(False, "reward_cluster_ending"), (True, "pad_token_id")]
 )
