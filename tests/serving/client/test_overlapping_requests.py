@@ -121,6 +121,24 @@ def test_the_users_own_httpx_client_sees_no_poll_in_a_short_call(service):
     assert statuses == [200]
 
 
+def test_threads_do_not_wait_for_each_other_in_the_users_own_transport(service):
+    n_threads = 3
+    all_have_arrived = threading.Barrier(n_threads, timeout=60)
+    service.n_awaited = 0
+    three_megabytes = "Hi " * 10**6
+
+    def forward(request):
+        all_have_arrived.wait()
+        headers = {"content-type": "application/json"}
+        return httpx.post(request.url, content=request.content, headers=headers, timeout=120)
+
+    own = httpx.Client(base_url=service.url, transport=httpx.MockTransport(forward))
+    with HttpClient(client=own) as client, ThreadPoolExecutor(n_threads) as pool:
+        calls = [pool.submit(client.score, [("7", three_megabytes)]) for _ in range(n_threads)]
+
+    assert [rewards_of(call.result()) for call in calls] == [[7]] * n_threads
+
+
 def test_the_users_own_pause_stays_on_the_calling_thread(service):
     async def fail_second_request(number):
         await asyncio.sleep(0.2)

@@ -161,7 +161,7 @@ class HttpClient(Client):
         self._connections.close()
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        window = self._connections.window
+        window = self._connections.get_window()
         # Overlapping requests need threads, and the user's code may work only in the caller's.
         overlaps = self._given_client is None and self._pause is time.sleep
         call = ScoreCall(
@@ -173,7 +173,7 @@ class HttpClient(Client):
     def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> Generator[tuple[int, ScoreResult], None, None]:
-        window = self._connections.window
+        window = self._connections.get_window()
         call = ScoreCall(
             self.url, items, options, self._patience_s, STREAM_REQUEST_ITEMS, window=window
         )

@@ -12,7 +12,7 @@ class Connections:
 
     def __init__(self, target: Address | httpx.Client) -> None:
         self._target = target
-        self.window = self._make_window()
+        self._window: UploadWindow | None = None
         self._lock = ForkSafeLock()
         self._client: httpx.Client | None = None
         watch_forks(self)
@@ -26,18 +26,25 @@ class Connections:
                 self._client = _make_client(self._target)
             return self._client
 
+    def get_window(self) -> UploadWindow:
+        """Return the window for a call. With the user's own client, each call has a new one.
+
+        The user's hooks may expect results in the response to a short request, so it asks for no
+        early token. Their transport may not report a sent body, which would then block other calls.
+        """
+        if not isinstance(self._target, Address):
+            return UploadWindow(str(self._target.base_url), allows_tokens=False)
+        with self._lock:
+            if self._window is None:
+                self._window = UploadWindow(self._target.url)
+            return self._window
+
     def close(self) -> None:
         """Close this process's connections permanently."""
         self.get_client().close()
 
-    def _make_window(self) -> UploadWindow:
-        if isinstance(self._target, Address):
-            return UploadWindow(self._target.url)
-        # The user's hooks and transports may expect results in the response to a short request.
-        return UploadWindow(str(self._target.base_url), allows_tokens=False)
-
     def _reset_after_fork(self) -> None:
-        self.window = self._make_window()
+        self._window = None
         if self._client is not None and not self._client.is_closed:
             keep_forever(self._client)
             self._client = None
