@@ -21,6 +21,7 @@ QUIET = {
     "RAY_USAGE_STATS_REPORT_URL": "none:",  # Ray sends one report even if they are disabled.
     "REPORTER_UPDATE_INTERVAL_MS": "60000",
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "300",
+    "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "60",
     "RAY_agent_register_timeout_ms": "300000",
     "RAY_gcs_server_port_wait_time_s": "300",
     "RAY_raylet_start_wait_time_s": "300",
