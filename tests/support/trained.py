@@ -34,10 +34,14 @@ def list_warnings(caplog):
     return [each.getMessage() for each in caplog.records if each.name.endswith(".ambiguities")]
 
 
+def make_card_of_trl(trainer_tag, version):
+    return f"---\ntags:\n- {trainer_tag}\n- trl\n---\n- TRL: {version}\n"
+
+
 def add_sign_of_trl(folder, name="README.md"):
     """Add the model card or the training_args.bin of TRL's `RewardTrainer`."""
     if name == "README.md":
-        (folder / name).write_text("---\ntags:\n- trl\n---\n- TRL: 1.21.0\n")
+        (folder / name).write_text(make_card_of_trl("reward-trainer", "1.21.0"))
         return
     from trl import RewardConfig  # Importing it takes seconds.
 

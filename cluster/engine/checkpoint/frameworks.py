@@ -27,6 +27,7 @@ _TRAINING_ARGUMENTS = "training_args.bin"
 _TRAINER_FILES = ("trainer_state.json", _TRAINING_ARGUMENTS)
 _MODEL_CARD = "README.md"
 _TRAINER_TAG = re.compile(r"^\s*- (trl|generated_from_trainer)$", re.MULTILINE)
+_REWARD_TRAINER_TAG = re.compile(r"^\s*- reward-trainer$", re.MULTILINE)
 _TRL_VERSION = re.compile(r"^- TRL: (\d+)\.(\d+)", re.MULTILINE)
 _TRL_SETS_PAD_TOKEN = (0, 24)
 _REWARD_CONFIG_FIELDS = (b"center_rewards_coefficient", b"chat_template_path")
@@ -77,12 +78,16 @@ def is_saved_by_trainer(config: EngineConfig) -> bool:
 def has_trl_set_pad_token(config: EngineConfig) -> bool:
     """Return whether the files show a TRL that gives the model its tokenizer's pad token.
 
-    Earlier versions and a plain `Trainer` save the same files whichever pad token the model had.
+    Earlier versions and a plain `Trainer` do not always do so, and their files do not show it.
     """
-    if version := _TRL_VERSION.search(_read_model_card(config)):
-        return tuple(map(int, version.groups())) >= _TRL_SETS_PAD_TOKEN
-    arguments = _read_bytes(config, _TRAINING_ARGUMENTS)
-    return all(name in arguments for name in _REWARD_CONFIG_FIELDS)
+    # Every save replaces the arguments, whereas the card of an earlier run can remain.
+    if arguments := _read_bytes(config, _TRAINING_ARGUMENTS):
+        return all(name in arguments for name in _REWARD_CONFIG_FIELDS)
+    card = _read_model_card(config)
+    version = _TRL_VERSION.search(card)
+    if version is None or not _REWARD_TRAINER_TAG.search(card):
+        return False
+    return tuple(map(int, version.groups())) >= _TRL_SETS_PAD_TOKEN
 
 
 def _read_model_card(config: EngineConfig) -> str:

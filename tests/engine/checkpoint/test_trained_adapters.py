@@ -9,7 +9,7 @@ import pytest
 import torch
 from peft import AutoPeftModelForSequenceClassification, LoraConfig, get_peft_model
 from support.checkpoints import edit_config
-from support.trained import as_trained, configure, follow_advice, list_warnings
+from support.trained import as_trained, configure, follow_advice, list_warnings, make_card_of_trl
 from trainers.reward_models.toys import CHATS, SPARE, read_template, save_base
 from transformers import (
     AutoModelForSequenceClassification,
@@ -276,11 +276,36 @@ def test_an_adapter_without_evidence_keeps_its_rewards_and_warns(train, load, ca
     assert list_warnings(caplog) == [warning]
 
 
-@pytest.mark.parametrize("card", ["- TRL: 0.23.1", "- TRL: 0.9.6", ""])
-def test_a_trl_that_may_not_have_set_the_pad_token_moves_no_reward(train, caplog, card):
+def test_the_card_of_the_first_trl_that_sets_the_pad_token_is_enough(train):
     run = train()
-    (run.adapter / "README.md").write_text(f"---\ntags:\n- trl\n---\n{card}\n")
-    torch.save({"center_rewards_coefficient": None}, run.adapter / "training_args.bin")
+    (run.adapter / "README.md").write_text(make_card_of_trl("reward-trainer", "0.24.0"))
+    (run.adapter / "training_args.bin").unlink()
+
+    assert score_folder(run.adapter) == run.rewards
+
+
+@pytest.mark.parametrize(
+    ("tag", "version"),
+    [
+        ("reward-trainer", "0.23.1"),
+        ("reward-trainer", "0.9.6"),
+        ("reward-trainer", ""),
+        ("sft", "1.21.0"),
+    ],
+)
+def test_the_card_of_an_earlier_trl_or_another_trainer_moves_no_reward(train, caplog, tag, version):
+    run = train()
+    (run.adapter / "README.md").write_text(make_card_of_trl(tag, version))
+    (run.adapter / "training_args.bin").unlink()
+
+    assert score_folder(run.adapter) == score_last_tokens(run, tokenize(run))
+    assert len(list_warnings(caplog)) == 1
+
+
+@pytest.mark.parametrize("field", ["center_rewards_coefficient", "chat_template_path", "seed"])
+def test_a_card_that_an_earlier_run_has_left_in_the_folder_moves_no_reward(train, caplog, field):
+    run = train()
+    torch.save({field: None}, run.adapter / "training_args.bin")
 
     assert score_folder(run.adapter) == score_last_tokens(run, tokenize(run))
     assert len(list_warnings(caplog)) == 1
