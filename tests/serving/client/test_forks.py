@@ -214,6 +214,19 @@ def test_a_subclass_may_pickle_itself(cls):
     assert pickle.loads(pickle.dumps(client)).url == client.url
 
 
+def test_a_subclass_may_name_the_arguments_of_its_new():
+    class Interned(HttpClient):
+        def __new__(cls, url):
+            return super().__new__(cls)
+
+        def __getnewargs__(self):
+            return (self.url,)
+
+    client = Interned("http://127.0.0.1:1")
+
+    assert copy.copy(client).url == client.url
+
+
 def test_a_subclass_may_restore_its_copy_itself(listen, http_app):
     class Cached(HttpClient):
         def __setstate__(self, state):

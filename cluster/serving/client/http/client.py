@@ -51,6 +51,7 @@ from cluster.types import Conversation, ModelInfo
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
 
+_PICKLING_HOOKS = ("__setstate__", "__getnewargs__", "__getnewargs_ex__")
 _NOT_PICKLED = ("url", "_connections", "_media", "_padding")
 """What a client has not been given, such as the address and the key of its job's service."""
 
@@ -95,9 +96,8 @@ class HttpClient(Client):
         self._find_service()
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
-        has_own_pickling = (
-            hasattr(self, "__setstate__") or type(self).__reduce__ is not object.__reduce__
-        )
+        has_own_reduce = type(self).__reduce__ is not object.__reduce__
+        has_own_pickling = has_own_reduce or any(hasattr(self, name) for name in _PICKLING_HOOKS)
         if has_own_pickling or "_connections" not in vars(self):
             return super().__reduce_ex__(protocol)
         state: Any = self.__getstate__()
