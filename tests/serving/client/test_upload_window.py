@@ -98,7 +98,7 @@ def network(monkeypatch):
     network = Network()
     monkeypatch.setattr(HttpTransport, "_request", network.request)
     monkeypatch.setattr(seen_progress, "_by_url", {})
-    monkeypatch.setattr(upload_window, "_balanced_until", {})
+    monkeypatch.setattr(upload_window, "_polls_fail_until", {})
     return network
 
 
@@ -277,6 +277,28 @@ async def test_a_gateways_rate_limit_is_not_taken_for_a_full_service(network, mo
     await score_step(megabytes=15, size=size)
 
     assert time.monotonic() - started_at < 2 * network.scoring_s
+
+
+async def test_a_gateway_that_has_rejected_polls_gets_none_in_the_next_step(network, monkeypatch):
+    requests_per_minute = 20
+    n_calls = 16
+    passed_at = []
+
+    async def request(_, *arguments, **options):
+        now = time.monotonic()
+        if sum(now - at < 60 for at in passed_at) >= requests_per_minute:
+            return HttpResponse(429, b"Too Many Requests", "5")
+        passed_at.append(now)
+        return await network.request(*arguments, **options)
+
+    monkeypatch.setattr(HttpTransport, "_request", request)
+    await score_step(megabytes=n_calls)
+    await asyncio.sleep(60)
+    network.n_requests = 0
+
+    await score_step(megabytes=n_calls)
+
+    assert network.n_requests == n_calls
 
 
 async def test_ctrl_c_within_a_call_frees_its_place_in_the_window(network, monkeypatch):

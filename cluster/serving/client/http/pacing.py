@@ -104,7 +104,7 @@ class Pacing:
 
     def note_lost_token(self) -> None:
         if self.asks_for_token and time.monotonic() - self._token_at < PROMPT_S:
-            self._window.note_balancer()
+            self._window.note_failing_polls()
         self.leave()
 
     def note_results(self, has_scores: bool) -> None:

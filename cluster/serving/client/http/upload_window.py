@@ -40,8 +40,8 @@ TRIAL_BACKOFF = 3
 NO_TOKENS_S = 600.0
 """How long a client does without early tokens, once they have proved useless."""
 
-_balanced_until: dict[str, float] = {}
-"""The same time for each URL of a balancer. Clients share it, because finding one repeats work."""
+_polls_fail_until: dict[str, float] = {}
+"""The same time for each URL at which polls fail. Clients share it, because finding out is slow."""
 
 
 class Stage(Enum):
@@ -107,12 +107,12 @@ class UploadWindow:
     @property
     def uses_tokens(self) -> bool:
         """Whether requests should ask for their tokens at once."""
-        balanced_until = _balanced_until.get(self._url, -math.inf)
-        return time.monotonic() >= max(self._no_tokens_until, balanced_until)
+        polls_fail_until = _polls_fail_until.get(self._url, -math.inf)
+        return time.monotonic() >= max(self._no_tokens_until, polls_fail_until)
 
-    def note_balancer(self) -> None:
-        """Note that polls do not find their requests, because they reach separate services."""
-        _balanced_until[self._url] = time.monotonic() + NO_TOKENS_S
+    def note_failing_polls(self) -> None:
+        """Note that polls reach separate services, or exceed a gateway's rate limit."""
+        _polls_fail_until[self._url] = time.monotonic() + NO_TOKENS_S
 
     def suspend_tokens(self) -> None:
         """Note that the service gives no tokens."""
