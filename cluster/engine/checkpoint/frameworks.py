@@ -80,7 +80,7 @@ def has_trl_set_pad_token(config: EngineConfig) -> bool:
 
     Earlier versions and a plain `Trainer` do not always do so, and their files do not show it.
     """
-    # Every save replaces the arguments, whereas the card of an earlier run can remain.
+    # Every trainer replaces the arguments, whereas the card of an earlier run can remain.
     if arguments := _read_bytes(config, _TRAINING_ARGUMENTS):
         return all(name in arguments for name in _REWARD_CONFIG_FIELDS)
     card = _read_model_card(config)

@@ -279,9 +279,7 @@ async def test_a_gateways_rate_limit_is_not_taken_for_a_full_service(network, mo
     assert time.monotonic() - started_at < 2 * network.scoring_s
 
 
-async def test_a_gateway_that_has_rejected_polls_gets_none_in_the_next_step(network, monkeypatch):
-    requests_per_minute = 20
-    n_calls = 16
+def put_behind_gateway(network, monkeypatch, requests_per_minute):
     passed_at = []
 
     async def request(_, *arguments, **options):
@@ -292,11 +290,31 @@ async def test_a_gateway_that_has_rejected_polls_gets_none_in_the_next_step(netw
         return await network.request(*arguments, **options)
 
     monkeypatch.setattr(HttpTransport, "_request", request)
+
+
+async def test_a_gateway_that_has_rejected_polls_gets_none_in_the_next_step(network, monkeypatch):
+    n_calls = 16
+    put_behind_gateway(network, monkeypatch, requests_per_minute=20)
     await score_step(megabytes=n_calls)
     await asyncio.sleep(60)
     network.n_requests = 0
 
     await score_step(megabytes=n_calls)
+
+    assert network.n_requests == n_calls
+
+
+async def test_polls_also_stop_if_the_gateway_rejects_the_upload_after_them(network, monkeypatch):
+    n_calls = 4
+    put_behind_gateway(network, monkeypatch, requests_per_minute=6)
+    async with AsyncHttpClient("localhost") as client:
+        for _ in range(n_calls):
+            await client.score(make_chats(megabytes=3), strict=True)
+        await asyncio.sleep(60)
+        network.n_requests = 0
+
+        for _ in range(n_calls):
+            await client.score(make_chats(megabytes=3), strict=True)
 
     assert network.n_requests == n_calls
 
