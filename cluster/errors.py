@@ -2,10 +2,10 @@
 
     RewardError
     ├── InvalidInput          400  the item is malformed; the message explains what to change
-    │   ├── EmptyInput        400  there is no text; some compatible APIs have their own error
+    │   ├── EmptyInput        400  a text field of a compatible API is empty
     │   ├── UnknownAdapter    400  no adapter has this name; the message lists the loaded ones
     │   ├── IncompleteInput   400  the sample lacks a field that a reward component requires
-    │   ├── NotApplicable     400  every reward of the sample was skipped or returned None
+    │   ├── NotApplicable     400  no component of the reward applies to the sample
     │   └── TooLong           413  more tokens, bytes or items than allowed
     ├── Unauthorized          401  the API key is missing or wrong
     ├── TooSlow               408  the request body was not uploaded in time
