@@ -99,6 +99,7 @@ def network(monkeypatch):
     monkeypatch.setattr(HttpTransport, "_request", network.request)
     monkeypatch.setattr(seen_progress, "_by_url", {})
     monkeypatch.setattr(upload_window, "_polls_fail_until", {})
+    monkeypatch.setattr(upload_window, "_polled_urls", set())
     return network
 
 
@@ -315,6 +316,20 @@ async def test_polls_also_stop_if_the_gateway_rejects_the_upload_after_them(netw
 
         for _ in range(n_calls):
             await client.score(make_chats(megabytes=3), strict=True)
+
+    assert network.n_requests == n_calls
+
+
+async def test_polls_also_stop_if_each_call_has_a_new_client(network, monkeypatch):
+    n_calls = 4
+    put_behind_gateway(network, monkeypatch, requests_per_minute=6)
+    for _ in range(n_calls):
+        await score_step(megabytes=3, size=10_000)
+    await asyncio.sleep(60)
+    network.n_requests = 0
+
+    for _ in range(n_calls):
+        await score_step(megabytes=3, size=10_000)
 
     assert network.n_requests == n_calls
 

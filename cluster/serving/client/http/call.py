@@ -581,8 +581,8 @@ class ScoreCall:
         if self._on_outage and not is_backpressure:
             self._on_outage(reason)
         pause_s = DEFAULT_RETRY_AFTER_S if response is None else response.parse_retry_after()
-        if is_backpressure and error is None and self._window.has_seen_token:
-            self._window.note_failing_polls()  # They count towards the gateway's limit.
+        if is_backpressure and error is None:
+            self._window.note_gateway_limit()
         if self._polling.token:
             self._pacing.note_failed_poll()
             self._set_pause(pause_s, reason)

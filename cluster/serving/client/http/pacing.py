@@ -93,7 +93,7 @@ class Pacing:
             self._window.accept(self._upload, is_confirmed=False)
 
     def note_token(self) -> None:
-        self._window.has_seen_token = True
+        self._window.note_token()
         self._token_at = time.monotonic()
         if self._upload:
             self._window.accept(self._upload)

@@ -42,6 +42,8 @@ NO_TOKENS_S = 600.0
 
 _polls_fail_until: dict[str, float] = {}
 """The same time for each URL at which polls fail. Clients share it, because finding out is slow."""
+_polled_urls: set[str] = set()
+"""The URLs that have given a token to any client of this process."""
 
 
 class Stage(Enum):
@@ -109,6 +111,16 @@ class UploadWindow:
         """Whether requests should ask for their tokens at once."""
         polls_fail_until = _polls_fail_until.get(self._url, -math.inf)
         return time.monotonic() >= max(self._no_tokens_until, polls_fail_until)
+
+    def note_token(self) -> None:
+        """Note that the service has given a token."""
+        self.has_seen_token = True
+        _polled_urls.add(self._url)
+
+    def note_gateway_limit(self) -> None:
+        """Note a gateway's 429, which the polls of any client may have caused."""
+        if self._url in _polled_urls:
+            self.note_failing_polls()
 
     def note_failing_polls(self) -> None:
         """Note that polls reach separate services, or exceed a gateway's rate limit."""
