@@ -184,6 +184,28 @@ def _same_threads_afterwards(_threads_at_start: int) -> Iterator[None]:
         assert sys.modules["torch"].get_num_threads() == _threads_at_start
 
 
+@pytest.fixture(scope="module")
+def load_once() -> Iterator[None]:
+    """Reuse the engine of each config, in a module that neither tests loading nor edits a model.
+
+    The load-time checks take far longer than scoring a small file.
+    """
+    from cluster.engine.engine import Engine
+
+    load = Engine.load
+    engines: dict[str, Engine] = {}
+
+    def load_or_reuse(config: Any) -> Engine:
+        key = repr(config)
+        if key not in engines:
+            engines[key] = load(config)
+        return engines[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Engine, "load", load_or_reuse)
+        yield
+
+
 @pytest.fixture(scope="session")
 def random_checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a random two-layer bfloat16 Llama reward model with the built-in tokenizer.

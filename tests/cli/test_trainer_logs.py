@@ -16,6 +16,8 @@ from cluster.errors import InvalidInput
 from cluster.offline.score_rows import score_rows
 from cluster.offline.second_opinion import rescore_file
 
+pytestmark = pytest.mark.usefixtures("load_once")
+
 LOGS = Path(__file__).parent / "trainer_logs"
 TRAINERS = ["verl", "trl", "trl-text", "ms-swift"]
 CONFIG = EngineConfig(model="tiny", device="cpu")
@@ -24,11 +26,6 @@ CONFIG = EngineConfig(model="tiny", device="cpu")
 @pytest.fixture(scope="module")
 def tiny():
     return OfflineScorer.load(CONFIG)
-
-
-@pytest.fixture(autouse=True)
-def load_once(tiny, monkeypatch):
-    monkeypatch.setattr(OfflineScorer, "load", lambda _: tiny)
 
 
 def read_seen(name):

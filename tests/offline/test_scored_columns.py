@@ -12,7 +12,7 @@ from cluster.data.files import scored_columns
 from cluster.data.files.jsonl import row_writer, to_json_line
 from cluster.rlhf.training.pairs import training_query
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("load_once")]
 
 USER = {"role": "user", "content": PROMPT}
 REPLY = {"role": "assistant", "content": GOOD}

@@ -7,7 +7,7 @@ from support.layouts import BAD, GOOD, NEW_PROMPT, PROMPT, SHAPES, edit, make_la
 
 from cluster import EngineConfig, score_file
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("load_once")]
 
 READ_TEXTS = """async (rows) => {
   const script = document.querySelector("script[type=module]").src;
