@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("load_once")
 
 LOGS = Path(__file__).parent / "trainer_logs"
 TRAINERS = ["verl", "trl", "trl-text", "ms-swift"]
-CONFIG = EngineConfig(model="tiny", device="cpu")
+CONFIG = EngineConfig(model="tiny")
 
 
 @pytest.fixture(scope="module")
