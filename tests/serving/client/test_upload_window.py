@@ -26,6 +26,8 @@ MB = 10**6
 SAMPLE_BYTES = 25_000
 CALL_SIZE = 40
 """Such a call has 1 MB, and is not merged with others."""
+WHOLE_STEP = 10_000
+"""A call of this size holds all samples of a step."""
 TOKENS_PER_MB = MB // 16
 CHUNK_BYTES = 2**16
 
@@ -120,7 +122,7 @@ async def score_step(megabytes, size=CALL_SIZE, **settings):
     assert rewards == list(range(len(chats)))
 
 
-@pytest.mark.parametrize("size", [1, CALL_SIZE, 10_000], ids=["singles", "calls", "one call"])
+@pytest.mark.parametrize("size", [1, CALL_SIZE, WHOLE_STEP], ids=["singles", "calls", "one call"])
 async def test_a_step_crosses_a_slow_link_once_and_waiting_costs_no_patience(network, size):
     network.bytes_per_s = 0.4 * MB
 
@@ -129,7 +131,7 @@ async def test_a_step_crosses_a_slow_link_once_and_waiting_costs_no_patience(net
     assert network.n_uploaded == pytest.approx(24 * MB, rel=0.01)
 
 
-@pytest.mark.parametrize("size", [1, 10_000], ids=["singles", "one call"])
+@pytest.mark.parametrize("size", [1, WHOLE_STEP], ids=["singles", "one call"])
 async def test_bodies_that_are_too_slow_are_halved(network, size):
     network.serve(body_timeout_s=1)
     network.bytes_per_s = 1 * MB
@@ -137,7 +139,7 @@ async def test_bodies_that_are_too_slow_are_halved(network, size):
     await score_step(megabytes=8, size=size)
 
 
-@pytest.mark.parametrize("size", [CALL_SIZE, 10_000], ids=["calls", "one call"])
+@pytest.mark.parametrize("size", [CALL_SIZE, WHOLE_STEP], ids=["calls", "one call"])
 async def test_a_full_service_does_not_get_each_waiting_body_again(network, size):
     network.serve(max_tokens_per_request=8 * TOKENS_PER_MB)
     network.scoring_s = 10
@@ -241,10 +243,10 @@ async def test_a_balancer_over_separate_services_ends_the_early_polls(network):
 
 async def test_a_new_client_knows_the_balancer_that_an_earlier_one_has_found(network):
     network.serve(n_services=7)
-    await score_step(megabytes=3, size=10_000)
+    await score_step(megabytes=3, size=WHOLE_STEP)
     network.n_uploaded = 0
 
-    await score_step(megabytes=3, size=10_000)
+    await score_step(megabytes=3, size=WHOLE_STEP)
 
     assert network.n_uploaded == pytest.approx(3 * MB, rel=0.01)
 
@@ -264,7 +266,7 @@ async def test_requests_still_overlap_after_an_accepted_one_has_failed(network):
     assert network.most_running == 2
 
 
-@pytest.mark.parametrize("size", [3 * CALL_SIZE, 10_000], ids=["calls", "one call"])
+@pytest.mark.parametrize("size", [3 * CALL_SIZE, WHOLE_STEP], ids=["calls", "one call"])
 async def test_a_gateways_rate_limit_is_not_taken_for_a_full_service(network, monkeypatch, size):
     rejections = [HttpResponse(429, b"Too Many Requests")]
 
@@ -324,12 +326,12 @@ async def test_polls_also_stop_if_each_call_has_a_new_client(network, monkeypatc
     n_calls = 4
     put_behind_gateway(network, monkeypatch, requests_per_minute=6)
     for _ in range(n_calls):
-        await score_step(megabytes=3, size=10_000)
+        await score_step(megabytes=3, size=WHOLE_STEP)
     await asyncio.sleep(60)
     network.n_requests = 0
 
     for _ in range(n_calls):
-        await score_step(megabytes=3, size=10_000)
+        await score_step(megabytes=3, size=WHOLE_STEP)
 
     assert network.n_requests == n_calls
 
