@@ -6,7 +6,6 @@ built-in model, and each worker has a logical GPU.
 
 import gzip
 import json
-import os
 import re
 import sys
 import time
@@ -15,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from support.machines import create_machines, shell
+from support.releases import LAST_RELEASE
 from support.serving import SHIPPED, config_file, until
 from trainers import reference
 from trainers.service import REPOSITORY
@@ -164,7 +164,7 @@ def site(tmp_path_factory):
 
 
 def test_the_last_release_starts_a_head(site):
-    site.check_out(os.environ["LAST_RELEASE"])
+    site.check_out(LAST_RELEASE.commit)
     site.type(START.partition("ray exec")[0])
     assert any("gcs_server" in command for command in site.head.list_commands())
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
+from support.releases import LAST_RELEASE
 from support.serve_command import TEST_TIMEOUT_S, ray_node, run, started
 from support.serving import config_file, until
 
@@ -23,8 +24,7 @@ from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http import proxy_errors
 
 ROOT = Path(__file__).resolve().parents[2]
-LAST_RELEASE = "33a6a67b"
-OLD = "0.9.0"
+OLD, OLD_COMMIT = LAST_RELEASE
 NEW = __version__ if __version__ != OLD else f"{OLD}.post1"
 KEY = "secret"
 POLICY_REASON = "the initial number of replicas"
@@ -40,7 +40,7 @@ def install(site, version):
     info.mkdir(parents=True)
     (info / "METADATA").write_text(f"Name: reward-cluster\nVersion: {version}\n")
     if version == OLD:
-        archive = subprocess.check_output(["git", "archive", LAST_RELEASE, "cluster"], cwd=ROOT)
+        archive = subprocess.check_output(["git", "archive", OLD_COMMIT, "cluster"], cwd=ROOT)
         subprocess.run(["tar", "-x", "-C", site], input=archive, check=True)
         return
     package = shutil.copytree(ROOT / "cluster", site / "cluster")
@@ -75,7 +75,7 @@ class Service:
             "Replica.user_config": {"model": "tiny"},
         }
         released = folder / "released.yaml"  # A user keeps the config of the last release.
-        show = ["git", "show", f"{LAST_RELEASE}:serve_config.yaml"]
+        show = ["git", "show", f"{OLD_COMMIT}:serve_config.yaml"]
         released.write_bytes(subprocess.check_output(show, cwd=ROOT))
         self.config = config_file(folder, changes, released)
         block = {"name": "Rewards", "ray_actor_options": {"num_cpus": 0, "runtime_env": other_node}}

@@ -7,8 +7,8 @@ The corpus is in `tests/support/behaviour`. The folder `behaviour` next to this 
     changes.toml      the intended differences, each with its entry in the changelog
     record.py         writes the JSON files
 
-At a release, rename the changelog's heading "Unreleased", add the release to `COMMITS`, and run
-`record.py VERSION COMMIT` and then `record.py`. Its commit is HEAD until it has been published.
+At a release, rename the changelog's heading "Unreleased", and run `record.py VERSION HEAD` and then
+`record.py`. Once it has been published, add it to `tests/support/releases.txt`.
 Move the previous release's corrected rewards from the changelog to `corrections.md` in this folder.
 After adding a case, record every release again, oldest first.
 """
@@ -20,19 +20,12 @@ from pathlib import Path
 import pytest
 from support.behaviour.corpus import AREAS, compute_results
 from support.behaviour.records import read_records
+from support.releases import COMMITS
 
-COMMITS = {
-    "0.2.0": "4734fb2",
-    "0.3.0": "6470f96e",
-    "0.3.1": "c4804704",
-    "0.4.0": "550a0b4a",
-    "0.5.0": "d25818aa",
-    "0.6.0": "ad60e429",
-    "0.7.0": "8112b254",
-    "0.8.0": "b08ee9c3",
-    "0.9.0": "33a6a67b",
-    "0.10.0": "HEAD",
-}
+from cluster import __version__
+
+VERSIONS = [version for version in {**COMMITS, __version__: "HEAD"} if version != "0.1.0"]
+"""The releases whose results are recorded, including one that is about to be published."""
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
 CORRECTIONS = Path(__file__).with_name("corrections.md")
@@ -78,7 +71,7 @@ def test_each_result_is_the_recorded_one(area):
     fail_on_differences([n for n in before | now if before.get(n) != now.get(n)], before, now)
 
 
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.parametrize("version", VERSIONS)
 def test_each_difference_from_a_release_is_in_the_changelog(version):
     before = RECORDS[version]
     now = RECORDS["unreleased"]
@@ -92,7 +85,7 @@ def test_each_difference_from_a_release_is_in_the_changelog(version):
 
 def test_each_listed_case_changed_in_the_release_that_describes_it():
     versions = list(RECORDS)
-    assert versions[:-1] == list(COMMITS)
+    assert versions[:-1] == VERSIONS
     for change in CHANGES["change"]:
         index = versions.index(find_version(change))
         before, after = (RECORDS[version] for version in versions[index - 1 : index + 1])

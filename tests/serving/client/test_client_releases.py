@@ -7,6 +7,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from support.releases import RELEASES
 from support.serve_command import python
 from support.serving import expected, get, until
 
@@ -18,10 +19,6 @@ from cluster.serving.status.status import snapshot
 pytestmark = [pytest.mark.ray, pytest.mark.core]
 
 ROOT = Path(__file__).parents[3]
-RELEASES = [
-    *("2a81930", "fffa6e9", "4734fb2", "6470f96e"),
-    *("c4804704", "550a0b4a", "d25818aa", "ad60e429", "8112b254", "b08ee9c3", "33a6a67b"),
-]
 CHAT = ("Hi", "Yes")
 TRAINER = """
 import asyncio, json, sys, ray, cluster
@@ -63,7 +60,7 @@ def releases(tmp_path_factory):
 
 
 # A shallow clone or a source archive has only the current code.
-@pytest.fixture(params=[*filter(is_in_history, RELEASES), "current"])
+@pytest.fixture(params=[*(commit for _, commit in RELEASES if is_in_history(commit)), "current"])
 def run_in_release(request, ray_cluster, plain_app, releases, tmp_path, monkeypatch):
     """Return a function that runs a program with one release's package."""
     release = request.param

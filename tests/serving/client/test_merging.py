@@ -14,6 +14,7 @@ import yaml
 from starlette.responses import Response
 from support.http import BlockingAsyncClient, FakeScorer
 from support.http_server import listening
+from support.releases import COMMITS, RELEASES
 from support.serve_command import python, started
 from support.serving import expected
 
@@ -26,6 +27,8 @@ from cluster.serving.client.http import transport as http_transport
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.app import build_http_app
 
+BEFORE_MERGING = COMMITS["0.7.0"]
+WITH_MERGING = RELEASES[RELEASES.index(("0.7.0", BEFORE_MERGING)) + 1 :]
 ROOT = Path(__file__).parents[3]
 CLIENTS = ["async http", "async ray", "futures ray", "futures http"]
 PLAIN_500 = Response("Internal Server Error", 500)
@@ -52,11 +55,9 @@ asyncio.run(main())
     ("release", "client_release"),
     [
         pytest.param("", "", marks=pytest.mark.core, id="current"),
-        pytest.param("8112b254", "", id="service of 0.7.0"),
-        pytest.param("b08ee9c3", "", id="service of 0.8.0"),
-        pytest.param("", "b08ee9c3", id="client of 0.8.0"),
-        pytest.param("33a6a67b", "", id="service of 0.9.0"),
-        pytest.param("", "33a6a67b", id="client of 0.9.0"),
+        pytest.param(BEFORE_MERGING, "", id="service of 0.7.0"),
+        *(pytest.param(commit, "", id=f"service of {name}") for name, commit in WITH_MERGING),
+        *(pytest.param("", commit, id=f"client of {name}") for name, commit in WITH_MERGING),
     ],
 )
 def test_a_merged_call_gets_what_it_gets_alone(
@@ -91,7 +92,7 @@ def test_a_merged_call_gets_what_it_gets_alone(
     url = f"http://127.0.0.1:{port}"
     with started(["serve", "config.yaml", "--port", str(port)], service_env, tmp_path / "log"):
         probe = httpx.post(f"{url}/v1/score", json={"conversations": [], "calls": []}, timeout=None)
-        assert probe.status_code == (400 if release == "8112b254" else 200)
+        assert probe.status_code == (400 if release == BEFORE_MERGING else 200)
         clients = CLIENTS[:2] if old else CLIENTS  # The service's Ray starts actors of its release.
         flags = ["-P"] if client_release else []  # The working directory has today's package.
         said = python(*flags, "-m", "support.merged_calls", url, tmp_path, *clients, env=env)
