@@ -18,9 +18,11 @@ from typing import Any, NamedTuple
 
 from cluster.data.conversation import normalize_role
 from cluster.data.files.saved_tools import LEFT_OUT
+from cluster.data.results import catch_invalid
 from cluster.data.serialized import load_json
 from cluster.engine.encoding.rendering import to_chat_with_tools
 from cluster.engine.encoding.template_roles import has_role
+from cluster.engine.encoding.tool_calls import has_nameless_call, iter_ordinary_calls
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools, Message
 
@@ -59,8 +61,29 @@ class Completeness:
         """Return `chat` in a form of which the template renders every part.
 
         Raises:
-            InvalidInput: There is no such form.
+            InvalidInput: There is no such form. It is the sample's fault if the chat would pass
+                with ordinary tool calls in place of the assistant's.
         """
+        found = self._find_form(chat)
+        if not (found is None or isinstance(found, InvalidInput)):
+            return found
+        if any(map(self.accepts, iter_ordinary_calls(chat))):
+            error = found or self._render(to_chat_with_tools(chat))
+            if isinstance(error, InvalidInput):
+                raise _blame_calls(error)
+        if found is None:
+            return chat  # Rendering it gives the template's own error.
+        raise found
+
+    def accepts(self, chat: Chat | ChatWithTools) -> bool:
+        """Return whether the template renders all of `chat`, or of a form that `adapt` finds."""
+        found = catch_invalid(self._find_form, chat)
+        if found is None or isinstance(found, InvalidInput):
+            return False
+        return not isinstance(self._render(to_chat_with_tools(found)), InvalidInput)
+
+    def _find_form(self, chat: Chat | ChatWithTools) -> Chat | ChatWithTools | InvalidInput | None:
+        """Return a complete form, the error about a missing part, or None for a rejected chat."""
         if not isinstance(chat, ChatWithTools):
             roles = tuple([m["role"] for m in chat if "tool_calls" not in m])
             if len(roles) == len(chat) and self._renders_roles(roles):
@@ -76,19 +99,9 @@ class Completeness:
                 )
             messages = _convert(list(adapted.messages), missing)
             if messages is None:
-                if error is not None:
-                    raise error
-                return chat  # Rendering it gives the template's own error.
+                return error
             adapted = replace(adapted, messages=messages)
         return adapted if isinstance(chat, ChatWithTools) else adapted.messages
-
-    def accepts(self, chat: Chat | ChatWithTools) -> bool:
-        """Return whether the template renders all of `chat`, or of a form that `adapt` finds."""
-        try:
-            adapted = to_chat_with_tools(self.adapt(chat))
-        except InvalidInput:
-            return False
-        return not isinstance(self._render(adapted), InvalidInput)
 
     @cached_property
     def renders_tools(self) -> bool:
@@ -168,6 +181,8 @@ class Completeness:
         if isinstance(text, InvalidInput):
             # A template that rejects only the marked chat evidently reads the marks.
             return None if isinstance(self._render(chat), InvalidInput) else []
+        if has_nameless_call(chat) and isinstance(self._render(chat), InvalidInput):
+            return None  # Only the marks have given the call a name.
         found = set(_WITNESS.findall(text))
         return [part for word, part in parts.items() if word[:-1] not in found]
 
@@ -253,6 +268,15 @@ def _parse_arguments(messages: list[Any]) -> list[Any] | None:
         for m in messages
     ]
     return None if parsed == messages else parsed
+
+
+def _blame_calls(error: InvalidInput) -> InvalidInput:
+    if error.sample_fault:
+        return error
+    return InvalidInput(
+        f"{error.message}. The cause is a malformed tool call, or a turn with more than one call "
+        "or with text beside it; give such samples a reward with `if_failed` or `failed`"
+    ).blame_sample()
 
 
 def _build_error(part: _Part, chat: ChatWithTools) -> InvalidInput:

@@ -18,9 +18,10 @@ from cluster.data.text.learning import DATE_VARIABLE, Template
 from cluster.data.text.template_parser import TemplateParser
 from cluster.engine.checkpoint.hub import forget_unverified
 from cluster.engine.checkpoint.model_files import resolve_model_folder, resolve_tokenizer_folder
-from cluster.engine.encoding.rendering import convert_tool_arguments, render
+from cluster.engine.encoding.rendering import render
 from cluster.engine.encoding.template_roles import list_template_sources
 from cluster.engine.encoding.tokenizer import with_jinja_template
+from cluster.engine.encoding.tool_calls import iter_argument_forms
 from cluster.errors import ConfigError, ModelRefused
 from cluster.types import ChatWithTools
 
@@ -159,7 +160,7 @@ def _try_render(
     with suppress(Exception):  # A template may raise any exception.
         return render(tokenizer, chat, generation_prompt, removal="none")
     with suppress(Exception):
-        if converted := convert_tool_arguments(chat):
+        if converted := next(iter_argument_forms(chat), None):
             return render(tokenizer, converted, generation_prompt, removal="none")
     return None
 

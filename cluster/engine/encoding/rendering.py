@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Hashable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Hashable
+from dataclasses import dataclass
 from typing import Any
 
-from cluster.data.serialized import load_json
 from cluster.engine.encoding.bos import BosRemoval, remove_bos
 from cluster.engine.encoding.template_roles import to_template_roles
 from cluster.types import Chat, ChatWithTools, TokenIds
@@ -74,38 +72,6 @@ def build_prompt_key(chat: Chat | ChatWithTools) -> Hashable:
         for m in chat[:-1]
         for text in ((m["role"], m["content"]) if len(m) == 2 else (repr(m),))
     )
-
-
-def convert_tool_arguments(chat: Chat | ChatWithTools) -> ChatWithTools | None:
-    """Return `chat` with its tool call arguments in the other format: JSON text or object.
-
-    Most templates accept only objects, and DeepSeek's accepts only text. The result is None if the
-    chat has no calls or their arguments are not valid JSON.
-    """
-
-    def convert(call: Any) -> Any:
-        if isinstance(call.get("function"), Mapping):
-            return {**call, "function": convert(call["function"])}
-        if "arguments" not in call:
-            return {**call, "arguments": {}}
-        arguments = call["arguments"]
-        if isinstance(arguments, str):
-            return {**call, "arguments": load_json(arguments)}
-        return {**call, "arguments": json.dumps(arguments, ensure_ascii=False)}
-
-    full_chat = to_chat_with_tools(chat)
-    if not any(message.get("tool_calls") for message in full_chat.messages):
-        return None
-    try:
-        messages: list[Any] = [
-            {**m, "tool_calls": [convert(call) for call in m["tool_calls"]]}
-            if m.get("tool_calls")
-            else m
-            for m in full_chat.messages
-        ]
-    except ValueError:
-        return None
-    return replace(full_chat, messages=messages)
 
 
 def to_chat_with_tools(chat: Chat | ChatWithTools) -> ChatWithTools:

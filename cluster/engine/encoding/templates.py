@@ -17,6 +17,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeGuard
 
@@ -36,11 +37,11 @@ from cluster.engine.encoding.prefixes import (
 from cluster.engine.encoding.rendering import (
     TemplatedIds,
     build_prompt_key,
-    convert_tool_arguments,
     to_chat_with_tools,
 )
 from cluster.engine.encoding.rendering import render as render
 from cluster.engine.encoding.template_roles import list_template_sources
+from cluster.engine.encoding.tool_calls import iter_argument_forms
 from cluster.engine.packing import count_common_prefix
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools, Message, TokenIds
@@ -370,17 +371,14 @@ class ChatTemplate:
             rejection = InvalidInput(
                 f"the model's chat template rejected the conversation: {error}"
             )
-        converted = convert_tool_arguments(chat)
-        if converted is None:
-            return rejection
-        if forged := self._find_decoded_marker(to_chat_with_tools(chat), converted):
-            return forged
-        try:
-            return render(
-                self._tokenizer, converted, generation_prompt, self.at_fixed_date, self._removal
-            )
-        except Exception:
-            return rejection
+        for converted in iter_argument_forms(chat):
+            if forged := self._find_decoded_marker(to_chat_with_tools(chat), converted):
+                return forged
+            with suppress(Exception):
+                return render(
+                    self._tokenizer, converted, generation_prompt, self.at_fixed_date, self._removal
+                )
+        return rejection
 
     def _find_decoded_marker(
         self, chat: ChatWithTools, converted: ChatWithTools

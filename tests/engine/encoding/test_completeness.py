@@ -1,7 +1,7 @@
 """No message, tool call or argument vanishes in any template that TRL ships."""
 
 import pytest
-from support.public_templates import answer, call, system, user, with_template
+from support.public_templates import answer, call, result, system, user, with_template
 from support.rollouts import SOURCES, make_tokenizer
 
 from cluster import Encoding
@@ -39,6 +39,64 @@ def test_every_part_is_rendered_or_the_chat_is_rejected(name):
     if "tool" in scored:
         assert {"environment", "ipython", "function"} <= scored.keys()
         assert isinstance(encoder.encode([ASKED, call("")]), Encoding)
+
+
+def with_function(**function):
+    return answer("", tool_calls=[{"id": "abcdef123", "type": "function", "function": function}])
+
+
+ODD_CALLS = {
+    "broken JSON": call('{"city": "Ro'),
+    "a list": call([1, 2]),
+    "a list as text": call("[1, 2]"),
+    "no name": with_function(arguments={"city": "Rome"}),
+    "a null name": with_function(name=None, arguments="{}"),
+    "two calls": answer("", tool_calls=CALLED["tool_calls"] * 2),
+    "text and reasoning": CALLED | {"content": "Wait.", "reasoning_content": "Hm."},
+}
+QUICK_TEMPLATES = ("qwen3_5_think", "llama3_1", "llama3")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(n, marks=[] if n in QUICK_TEMPLATES else [pytest.mark.slow]) for n in SOURCES],
+)
+def test_a_call_is_the_samples_fault_only_if_ordinary_calls_pass(name):
+    def encode(*turns):
+        steps = [each for turn in turns for each in (turn, result("dry", **SOURCE))]
+        return encoder.encode_all([[ASKED, *steps, SAID]])[0]
+
+    tokenizer = make_tokenizer(name)
+    try:
+        encoder = ChatEncoder(tokenizer, len(tokenizer), 8192)
+    except ModelRefused:
+        return
+    ordinary = encode(CALLED, CALLED)
+    for case, turn in ODD_CALLS.items():
+        found = encode(turn, CALLED)
+        if not isinstance(found, Encoding):
+            assert found.sample_fault == isinstance(ordinary, Encoding), (case, found)
+    if isinstance(ordinary, Encoding):
+        assert isinstance(encode(call('{"city": "Rome"}'), CALLED), Encoding)
+
+
+@pytest.mark.parametrize("first", ["", {}, "{}"])
+def test_mixed_forms_of_arguments_get_the_ids_of_objects(first):
+    tokenizer = make_tokenizer("qwen3_5_think")
+    reply = result("dry", **SOURCE)
+    objects = [ASKED, call({}), reply, CALLED, reply, SAID]
+    mixed = [ASKED, call(first), reply, call('{"city": "Rome"}'), reply, SAID]
+    ids = ChatEncoder(tokenizer, len(tokenizer), 8192, "template").encode(mixed).input_ids
+    assert ids.tolist() == tokenizer.apply_chat_template(objects, return_dict=False)
+
+
+def test_ids_that_a_template_rejects_are_not_the_samples_fault():
+    tokenizer = make_tokenizer("mistral_nemo")
+    [ordinary] = CALLED["tool_calls"]
+    chat = [ASKED, answer("", tool_calls=[ordinary | {"id": "call_0"}])]
+    with pytest.raises(InvalidInput, match="rejected") as raised:
+        ChatEncoder(tokenizer, len(tokenizer), 8192).encode(chat)
+    assert not raised.value.sample_fault
 
 
 GUARDED = (
