@@ -4,6 +4,7 @@ import json
 import pickle
 import re
 from functools import cache, partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -123,6 +124,15 @@ def test_each_step_of_the_last_response_has_its_text_position_and_reward(saved, 
     assert {encoding.input_ids[step.position] for step in score.steps} == {STEP_ID}
     assert [step.reward for step in score.steps] == pytest.approx(expected[-2:], abs=1e-4)
     assert score.reward == min(step.reward for step in score.steps)
+
+
+def test_the_recipe_for_paragraphs_gives_the_reward_of_marked_steps(saved, model):
+    recipe = Path(__file__).parents[3] / "ops/examples/paragraph_steps.yaml"
+    by_paragraphs = OfflineScorer(load_engine(saved(QWEN), head=str(recipe), dtype="float32"))
+    [found] = by_paragraphs.score([[QUESTION, answer("12 is a dozen.\n\nIt is 36.")]])
+    marked = answer("12 is a dozen.<extra_0>It is 36.<extra_0>")
+    [expected] = model(QWEN, dtype="float32")[0].score([[QUESTION, marked]])
+    assert (found.reward, found.steps) == (expected.reward, expected.steps)
 
 
 def test_rlhflow_gets_a_turn_for_each_step(model):
