@@ -390,6 +390,8 @@ class Component(Stored):
             such field and include the revision in `source`.
         settings: The numerics mode, tokenization and reward head of that model; see `Score.origin`.
             For a function, the digest of its code.
+        warning: Why the reward's settings may not suit this sample, or "". Clients and
+            `rewards_of` log each warning once.
     """
 
     value: float | None
@@ -401,6 +403,7 @@ class Component(Stored):
     substitute: float | None = None
     revision: str = field(default="", compare=False)
     settings: str = field(default="", compare=False)
+    warning: str = field(default="", compare=False, repr=False)
 
     def record(self) -> dict[str, Any]:
         """Return the JSON form used in files and HTTP, which omits empty error fields."""

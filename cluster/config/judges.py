@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge, Interval
@@ -125,6 +125,15 @@ class JudgeConfig(TracksOmitted):
     whole input."""
     generation_prompt: bool = True
     """For a hosted judge: whether to append the header of its turn to the messages."""
+    # `RewardPlan.id` hashes the repr, and must stay the same for configs of earlier releases.
+    part: Literal["answer", "episode"] = field(default="answer", repr=False)
+    """What the judge rates: the `answer` of the last turn, or the `episode`, which is every message
+    from the first assistant turn on, without reasoning."""
+
+    @property
+    def has_own_prompt(self) -> bool:
+        """Whether `prompt` or `messages` replaces the built-in prompt."""
+        return bool(self.prompt or self.messages)
 
     @property
     def is_pairwise(self) -> bool:

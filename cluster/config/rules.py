@@ -11,7 +11,7 @@ from annotated_types import Ge
 from cluster.config.loader import STRICT, Count, Text
 from cluster.types import Stored
 
-ResponsePart = Literal["full", "answer", "reasoning"]
+ResponsePart = Literal["full", "answer", "reasoning", "episode"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,8 +62,9 @@ class RegexRule(Stored):
     """A Python regular expression. `(?s)` lets a dot match newlines; `\\A` and `\\Z` match the
     start and end of the text."""
     part: ResponsePart = "full"
-    """Part of the response to evaluate: `reasoning`, `answer` (the final answer) or `full` (both,
-    including the reasoning's tags, such as `<think>`)."""
+    """Part of the response to evaluate: `reasoning`, `answer` (the final answer), `full` (both,
+    including the reasoning's tags, such as `<think>`) or `episode` (the full text and the tool
+    calls of every assistant turn)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,8 +93,9 @@ class LengthRule(Stored):
     """Margin for responses that are too long, in words or characters: the reward falls linearly
     from 1 at length `max` to 0 at length `max + soft`."""
     part: ResponsePart = "full"
-    """Part of the response to evaluate: `reasoning`, `answer` (the final answer) or `full` (both,
-    including the reasoning's tags, such as `<think>`)."""
+    """Part of the response to evaluate: `reasoning`, `answer` (the final answer), `full` (both,
+    including the reasoning's tags, such as `<think>`) or `episode` (the full text and the tool
+    calls of every assistant turn)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,8 +108,9 @@ class RepetitionRule(Stored):
     """Length of the n-grams, in words. A response with fewer words than this gets the reward 1, as
     if it had no repetition."""
     part: ResponsePart = "full"
-    """Part of the response to evaluate: `reasoning`, `answer` (the final answer) or `full` (both,
-    including the reasoning's tags, such as `<think>`)."""
+    """Part of the response to evaluate: `reasoning`, `answer` (the final answer), `full` (both,
+    including the reasoning's tags, such as `<think>`) or `episode` (the full text and the tool
+    calls of every assistant turn)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -53,11 +53,26 @@ def split_reasoning(text: str) -> ReasoningSplit:
     have opened the reasoning, as vLLM's reasoning parsers assume. A tag between backticks is
     ordinary text, and so is a word such as `[THINK]` that a space follows and nothing closes.
     """
+    return _split(text)[0]
+
+
+def remove_earlier_reasoning(text: str) -> str:
+    """Return the text outside the reasoning of a turn that the policy has ended.
+
+    Such a turn was not cut off, so an unclosed tag after visible text is only a mention.
+    """
+    split, visible = _split(text)
+    return split.answer if split.closed else visible
+
+
+def _split(text: str) -> tuple[ReasoningSplit, str]:
+    """Return the split, and the answer that results if an unclosed tag after text is a mention."""
     reasoning: list[str] = []
     answer: list[str] = []
     position = 0
     expected = ""
     prefill = ""
+    opened_at = 0
     found = [(_TAGS[(match.lastindex or 0) - 1], *match.span()) for match in _TAG.finditer(text)]
     last_starts = {tag: start for tag, start, _ in found}
     for tag, start, end in found:
@@ -73,14 +88,18 @@ def split_reasoning(text: str) -> ReasoningSplit:
             expected = ""
         elif not expected and tag in _CLOSING_TAGS:
             answer.append(text[position:start])
+            opened_at = start
             position = end
             expected = _CLOSING_TAGS[tag]
     if not position:
-        return ReasoningSplit(None, text)
-    if expected:
-        return ReasoningSplit("\n".join([*reasoning, text[position:].strip()]), "", False, prefill)
-    final_answer = "".join([*answer, text[position:]]).strip()
-    return ReasoningSplit("\n".join(reasoning), final_answer, True, prefill)
+        return ReasoningSplit(None, text), text
+    before = "".join(answer)
+    if not expected:
+        final_answer = (before + text[position:]).strip()
+        return ReasoningSplit("\n".join(reasoning), final_answer, True, prefill), final_answer
+    visible = before + text[opened_at:] if before.strip() else ""
+    unclosed = "\n".join([*reasoning, text[position:].strip()])
+    return ReasoningSplit(unclosed, "", False, prefill), visible.strip() if reasoning else visible
 
 
 @dataclass(frozen=True, slots=True)

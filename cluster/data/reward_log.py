@@ -1,4 +1,4 @@
-"""Warns in the trainer's log about substituted rewards and constant functions.
+"""Warns in the trainer's log about substituted rewards, constant functions and unsuitable settings.
 
 The counts are those of the process, because several hooks are created anew for each call.
 """
@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from functools import cache
 
-from cluster.errors import RewardError, TooLong
+from cluster.errors import RewardError, TooLong, escape_controls
 from cluster.forks import ForkSafeLock
 from cluster.types import Score
 
@@ -35,17 +35,26 @@ class RewardLog:
         self._shows_messages = shows_messages
         self._uses: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
         self._first_values: dict[tuple[str, str], list[float]] = defaultdict(list)
+        self._warnings: set[str] = set()
         self._lock = ForkSafeLock()
 
     def record_components(self, results: Iterable[Score | RewardError]) -> None:
         """Count the service's uses of `if_failed`, and watch its functions' first values."""
         for result in results:
+            self.record_warnings([result])
             for name, one in result.components.items():
                 if one.value is None and one.substitute is not None:
                     setting = f"`if_failed: {one.substitute:g}` of the reward {name!r}"
                     self.record_substitute(setting, one.code, one.message)
                 elif one.value is not None and one.source.startswith("call "):
                     self._record_value(name, one.source, one.value)
+
+    def record_warnings(self, results: Iterable[Score | RewardError]) -> None:
+        """Log the warnings of components that have not been logged yet."""
+        for result in results:
+            for one in result.components.values():
+                if one.warning:
+                    self._warn_once(one.warning)
 
     def record_substitute(self, setting: str, code: str, message: str) -> None:
         """Count a sample that got the value of `setting` because of this error."""
@@ -68,6 +77,13 @@ class RewardLog:
                 "%d samples in this process have got the substitute %s. Cause of the last (%s): %s",
                 *(n, setting, code, message),
             )
+
+    def _warn_once(self, warning: str) -> None:
+        with self._lock:
+            is_new = warning not in self._warnings
+            self._warnings.add(warning)
+        if is_new:
+            logger.warning("%s", escape_controls(warning))
 
     def _record_value(self, name: str, source: str, value: float) -> None:
         with self._lock:

@@ -127,7 +127,10 @@ class RewardPlan:
     @cached_property
     def id(self) -> str:
         """A hash of the reward settings, by which callers detect that the settings changed."""
-        return hashlib.sha256(repr((dict(self.rewards), self.total)).encode()).hexdigest()[:16]
+        settings = dict(self.rewards), self.total
+        # The repr of a judge omits `part`.
+        episodes = [n for n, c in self.rewards.items() if c.judge and c.judge.part == "episode"]
+        return hashlib.sha256(repr((*settings, *episodes)).encode()).hexdigest()[:16]
 
     @cached_property
     def non_base_names(self) -> frozenset[str]:

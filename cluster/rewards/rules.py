@@ -25,6 +25,7 @@ from cluster.config import (
     RuleConfig,
 )
 from cluster.config.rules import ResponsePart
+from cluster.data.episode import join_policy_text
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.response import Response as Response
 from cluster.data.response import split_reasoning
@@ -238,6 +239,8 @@ _RULE_FACTORIES: dict[str, Callable[[Any], Rule]] = {
 
 
 def select_part(response: Response, part: ResponsePart) -> str:
+    if part == "episode":
+        return join_policy_text(response)
     if part == "full":
         return response.full_text
     return response.answer if part == "answer" else response.reasoning

@@ -154,9 +154,10 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
     """
     failures = record.get("failures", {})
     settings = record.get("component_settings", {})
+    warnings = record.get("component_warnings", {})
     components = {
         name: Component(
-            **{"settings": settings.get(name, "")}
+            **{"settings": settings.get(name, ""), "warning": warnings.get(name, "")}
             | _select_known_fields(Component, component | failures.get(name, {}))
         )
         for name, component in record.get("components", {}).items()

@@ -83,6 +83,7 @@ WITH_FAILED += ["nemo-rl", "verifiers", "verifiers group"]
 ROLLOUTS = [
     ([USER], "", "It is 12."),
     ([USER], "", ""),
+    ([USER, message("assistant", "13"), USER], "", ""),  # It is not an episode that a user ends.
     ([USER], "It is", " 12."),
     ([USER], "<think>\n", "Add.\n</think>\n\n12"),
     ([USER], "<think>\n", "Maybe <think> it"),
@@ -147,6 +148,23 @@ def test_if_failed_is_logged_once_for_each_cause(hook, scorer, caplog):
         score(hook, [USER], "12")
     assert [line.split()[-1] for line in list_warnings(caplog)] == ["`timeout_s`", "`memory_mib`"]
     assert "`if_failed: 0` of the reward 'own'" in caplog.text
+
+
+@pytest.mark.parametrize("hook", [*WITH_FAILED, "verifiers trace", "ray data"])
+def test_a_components_warning_is_logged_once(hook, scorer, caplog):
+    component = Component(1.0, "rule length", warning="It misses the episode.")
+    scorer.instead = [replace(made_score(1.0), components={"short": component})]
+    for _ in range(2):
+        score(hook, [USER], "12")
+    assert list_warnings(caplog) == ["It misses the episode."]
+
+
+@pytest.mark.parametrize("completion", ["", [], [message("assistant", None)]])
+def test_each_form_of_an_empty_completion_is_an_empty_turn(completion, reward):
+    prompt = [USER, message("assistant", "13"), USER]
+    expected = pytest.approx(reward([*prompt, message("assistant", "")]))
+    assert trl.reward_cluster([prompt], [completion]) == [expected]
+    assert asyncio.run(verifiers.reward_func(FAILED)(prompt, completion)) == expected
 
 
 def test_later_substitutes_are_counted_once_at_growing_intervals(scorer, caplog):

@@ -91,7 +91,7 @@ def by_slime(tmp_path_factory):
     return score
 
 
-def by_verl(*pieces, n_turns=4, name="qwen2_5", has_mask=False, max_tokens=None):
+def by_verl(*pieces, n_turns=4, name="qwen2_5", has_mask=False, max_tokens=None, messages=None):
     """Score pieces of text, or lists of texts that are tokenized separately."""
     tokenizer = make_tokenizer(name)
     prompt = torch.tensor(tokenizer.encode(generate(name, "tool call").prompt))
@@ -102,7 +102,11 @@ def by_verl(*pieces, n_turns=4, name="qwen2_5", has_mask=False, max_tokens=None)
     batch = {"prompts": prompt, "responses": torch.tensor([i for piece in ids for i in piece])}
     if has_mask:
         batch["response_mask"] = torch.tensor([1 - i % 2 for i, p in enumerate(ids) for _ in p])
-    columns = {"raw_prompt": [WEATHER], "__num_turns__": n_turns, "prompt_len": len(prompt)}
+    columns = {
+        "raw_prompt": messages or [WEATHER],
+        "__num_turns__": n_turns,
+        "prompt_len": len(prompt),
+    }
     columns["response_len"] = len(batch["responses"])
     config = {"reward": {"reward_kwargs": {"failed": FAILED}}}
     config["actor_rollout_ref"] = {"rollout": {"response_length": max_tokens}}
@@ -120,6 +124,16 @@ def test_slimes_mask_separates_output_without_markup(by_slime, sent, prompt, sto
 def test_output_at_the_end_is_not_the_answer(by_slime, sent):
     by_slime(CODE, OUTPUT)
     assert sent() == [WEATHER, answer(CODE), result(OUTPUT.strip())]
+
+
+@pytest.mark.parametrize("written", ["", END])
+def test_an_empty_completion_after_earlier_turns_is_an_empty_turn(by_slime, scorer, written):
+    history = [user("Hi"), answer("Hello."), WEATHER]
+    by_slime(written, prompt=history)
+    by_verl(written, n_turns=2, messages=history)
+    endings = [getattr(chat, "messages", chat)[-3:] for [chat], *_ in scorer.asked]
+    assert len(endings) >= 2
+    assert all(list(each) == [*history[1:], answer("")] for each in endings)
 
 
 def test_slimes_mask_outranks_markers_in_the_text(by_slime, sent):

@@ -122,6 +122,7 @@ def send(url, scorer, load_policy):
 @seeded
 @given(turns=st.lists(TEXTS, min_size=1, max_size=4), response=RESPONSES)
 @example(turns=["Add"], response="")
+@example(turns=["Hi", "Hello.", "Add"], response="")
 @example(turns=["Be brief.", "Hi", "Hello.", "Add"], response="12")
 def test_a_templated_chat_is_scored_as_its_messages(send, load_policy, name, stop, turns, response):
     roles = [system] * (1 - len(turns) % 2) + [user, answer, user]

@@ -74,6 +74,13 @@ def test_images_are_parts_of_user_messages_and_never_text():
     assert list_uris(request) == [("user", [A]), ("user", [B])]
 
 
+@pytest.mark.parametrize(("chat", "part"), [(EPISODE, "episode"), (EPISODE[:-1], "answer")])
+def test_a_judge_gets_the_images_within_the_rated_turns(chat, part):
+    _, [request] = judge([chat], part=part)
+    assert list_uris(request) == [("user", [A, B])]
+    assert "base64" not in request[0]["content"][-1]["text"]
+
+
 def shown_text(text):
     return {"role": "user", "content": text}
 

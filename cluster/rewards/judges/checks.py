@@ -62,11 +62,10 @@ def _find_conflicts(config: JudgeConfig) -> Iterator[str]:
     pairs = (pair for names in _EXCLUSIVE for pair in combinations(filter(is_set, names), 2))
     for first, second in dict.fromkeys(pairs):
         yield f"judge.{first} and judge.{second} are mutually exclusive; remove one"
-    has_prompt = config.prompt or config.messages
     for name, requirement, is_met in (
         ("both_orders", "judge.against or judge.compare", config.is_pairwise),
         ("paired_scores", "judge.against or judge.compare", config.is_pairwise),
-        ("paired_scores", "judge.prompt or judge.messages", has_prompt),
+        ("paired_scores", "judge.prompt or judge.messages", config.has_own_prompt),
         ("logprobs", "judge.labels or judge.criteria", config.labels or config.criteria),
         ("logits", "judge.app or judge.logprobs", config.app or config.logprobs),
         ("logits", "judge.labels", config.labels),
@@ -81,7 +80,7 @@ def _find_label_problems(config: JudgeConfig) -> Iterator[str]:
         return
     if len({label.lower() for label in config.labels}) < max(2, len(config.labels)):
         yield "judge.labels needs at least two labels, which must differ in more than case"
-    if not (config.prompt or config.messages):
+    if not config.has_own_prompt:
         yield (
             "judge.labels requires a judge.prompt that tells the judge to reply with one of the "
             "labels"

@@ -90,7 +90,7 @@ def _get_default_labels(config: JudgeConfig) -> Mapping[str, float] | None:
         return {"Yes": 1.0, "No": 0.0}
     if config.app and config.is_pairwise:
         return {"A": 1.0, "B": 0.0}
-    if config.app and not (config.prompt or config.messages):
+    if config.app and not config.has_own_prompt:
         return {str(grade): float(grade) for grade in range(1, 6)}
     return None
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn
@@ -13,13 +12,16 @@ from jinja2 import StrictUndefined, Template, TemplateError, UndefinedError, met
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from cluster.config.judges import JudgeConfig
+from cluster.data.episode import list_assistant_turns
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.media import has_media, list_images, without_media
-from cluster.data.response import Response, split_reasoning
+from cluster.data.response import Response, remove_earlier_reasoning, split_reasoning
 from cluster.data.serialized import load_json
 from cluster.errors import ConfigError, IncompleteInput
 from cluster.rewards.judges.defaults import apply_defaults
 from cluster.rewards.judges.frame import Frame
+from cluster.rewards.judges.transcript import TaggedLayout, format_chat, hide_reasoning, to_json
+from cluster.rewards.judges.transcript import format_response as format_response
 from cluster.types import Message
 
 HISTORY = "history"
@@ -34,6 +36,8 @@ _NEUTRAL_IMAGE = (
 _RESPONSE_VARIABLES = {"response", "parsed", "first", "second"}
 _IMAGES = "images of the turns"
 """The key of each earlier turn's images among the variables. No template can name it."""
+_RESPONSE_IMAGES = "images of the response"
+"""The key of the images in the messages that are shown as part of the response."""
 
 
 class Prompt(NamedTuple):
@@ -73,12 +77,14 @@ class PromptRenderer:
     """
 
     def __init__(self, config: JudgeConfig) -> None:
+        self._is_built_in = not config.has_own_prompt
         self._config = config = apply_defaults(config)
         entries = config.messages or [{"role": "user", "content": config.prompt or ""}]
         self._templates = [None if isinstance(e, str) else _compile_message(e) for e in entries]
         templates = [each for each in self._templates if each]
         self.variables = set().union(*(each.variables for each in templates))
         self.frame = Frame("\n".join(each.source for each in templates), not config.app)
+        self._tagged = TaggedLayout(self.frame)
         _require_variables(config, self.variables)
 
     @property
@@ -96,19 +102,30 @@ class PromptRenderer:
 
     def bind(self, response: Response) -> Callable[..., Prompt]:
         """Return `render` for one response, which is formatted and escaped only once."""
-        known = self._build_variables(response, response.messages)
+        known = self._build_variables(response, self._find_start(response), None)
         quotable = self._get_quotable(response, known["response"])
         return lambda **variables: self._render(known | self.frame.escape(variables), quotable)
 
     def render_pair(
-        self, response: Response, first: str, second: str, n_shared: int | None, **variables: Any
+        self,
+        response: Response,
+        first: Response | str,
+        second: Response | str,
+        n_shared: int | None,
+        **variables: Any,
     ) -> Prompt:
-        """Return the prompt that compares two texts, with the fields of `response`.
+        """Return the prompt that compares two responses or texts, with the fields of `response`.
 
-        The texts follow the first `n_shared` messages before `response`, or all of them if None.
+        Both follow the first `n_shared` messages before `response`, or all of them if None.
         """
-        known = self._build_variables(response, response.messages[:n_shared])
-        known |= self.frame.escape({"first": first, "second": second, **variables})
+        starts = [self._find_start(each) for each in (first, second) if isinstance(each, Response)]
+        start = min((each for each in starts if each is not None), default=None)
+        if start is not None and n_shared is not None:
+            start = min(start, n_shared)
+        known = self._build_variables(response, start, n_shared)
+        known["first"] = self._format_response(first, start, n_shared)
+        known["second"] = self._format_response(second, start, n_shared)
+        known |= self.frame.escape(variables)
         quotable = self._get_quotable(response, f"{known['first']}\n{known['second']}")
         return self._render(known, quotable)
 
@@ -131,19 +148,57 @@ class PromptRenderer:
         ]
         return Prompt(messages, "", {})
 
-    def _build_variables(self, response: Response, history: Sequence[Message]) -> dict[str, Any]:
+    def _find_start(self, response: Response) -> int | None:
+        """Return the position of the first message to rate, or None if that is only the answer."""
+        if self._config.part == "episode":
+            return list_assistant_turns(response)[0]
+        if self._is_built_in and response.is_missing:
+            return list_assistant_turns(response)[-1]
+        return None
+
+    def _format_response(
+        self, response: Response | str, start: int | None, n_shared: int | None
+    ) -> str:
+        if start is not None:
+            return self._tagged.format_response(response, start)
+        if isinstance(response, str):
+            text = response
+        elif self._is_built_in:
+            text = format_response(response, n_shared, remove_earlier_reasoning)
+        else:
+            text = format_response(response, n_shared)
+        escaped: str = self.frame.escape(text)
+        return escaped
+
+    def _format_chat(self, history: Sequence[Message], response: Response, is_tagged: bool) -> str:
+        if is_tagged:
+            return self._tagged.format_chat(history, response.tools)
+        if self._is_built_in:
+            history = [*map(hide_reasoning, history)]
+        escaped: str = self.frame.escape(format_chat(history, response.tools))
+        return escaped
+
+    def _build_variables(
+        self, response: Response, start: int | None, n_shared: int | None
+    ) -> dict[str, Any]:
+        """Return the variables. See `_find_start` for `start`, and `render_pair` for `n_shared`."""
         escape = self.frame.escape
-        images = [list_images([message]) for message in history]
+        shared = response.messages[:n_shared]
+        history = shared[:start]
+        variables: dict[str, Any] = {
+            _IMAGES: [list_images([message]) for message in history],
+            _RESPONSE_IMAGES: list_images(shared[len(history) :]),
+        }
         if has_media(response.messages):  # A template could print their data URIs.
             history = [*map(without_media, history)]
             response = replace(response, messages=[*map(without_media, response.messages)])
-        variables: dict[str, Any] = {"parsed": _Escaped(response, escape), _IMAGES: images}
+        variables["parsed"] = _Escaped(response, escape)
         for name in self.variables & response.fields.keys():
             variables[name] = _mark_null(escape(to_builtin(response.fields[name])), name)
-        variables["chat"] = escape(_format_chat(history, response.tools))
+        variables["chat"] = self._format_chat(history, response, is_tagged=start is not None)
         if "chat_turns" in self.variables or None in self._templates:
             variables["chat_turns"] = [_escape_turn(message, escape) for message in history]
-        variables["response"] = escape(format_response(response))
+        variables["response"] = self._format_response(response, start, None)
         if self._config.rubric:
             variables["rubric"] = "\n".join(
                 f"{name}, from {criterion.range[0]:g} to {criterion.range[1]:g}: {criterion.text}"
@@ -167,6 +222,7 @@ class PromptRenderer:
             content = _render_template(each.template, variables)
             if content or each.variables & _RESPONSE_VARIABLES:
                 messages.append({"role": each.role, "content": content})
+        unplaced += variables.get(_RESPONSE_IMAGES, ())
         if unplaced:
             _append_images(messages, unplaced)
         return Prompt(messages, quotable, variables)
@@ -213,7 +269,7 @@ def _escape_turn(message: Message, escape: Callable[[Any], Any]) -> Any:
         with suppress(AttributeError, TypeError, ValueError):
             arguments = load_json(function.get("arguments"))
             if (escaped := escape(arguments)) != arguments:
-                function["arguments"] = _to_json(escaped)
+                function["arguments"] = to_json(escaped)
     return turn
 
 
@@ -258,28 +314,16 @@ def _require_variables(config: JudgeConfig, variables: set[str]) -> None:
         raise ConfigError(
             "judge.prompt never uses the response; add {{ response }}, with double braces"
         )
+    if config.part == "episode" and not (config.is_pairwise or "response" in variables):
+        raise ConfigError(
+            "judge.prompt never uses the episode, which is in {{ response }} and not in `parsed`; "
+            "add it, or remove judge.part"
+        )
     if config.criteria and "criterion" not in variables:
         raise ConfigError(
             "judge.prompt never uses the criterion that judge.criteria asks about; add "
             "{{ criterion }}"
         )
-
-
-def format_response(response: Response, n_shared: int | None = None) -> str:
-    """Return a response's answer and tool calls as text.
-
-    If messages follow the first `n_shared`, the text is the rest of the episode, with its roles.
-    """
-    text = _format_turn(response.answer, response.tool_calls)
-    own = [] if n_shared is None else response.messages[n_shared:]
-    turns = [(m["role"], _format_answer(m)) for m in own]
-    return _join_turns([*turns, ("assistant", text)]) if own else text
-
-
-def _format_answer(message: Message) -> str:
-    content = message["content"]
-    answer = split_reasoning(content).answer if message["role"] == "assistant" else content
-    return _format_turn(answer, message.get("tool_calls", ()))
 
 
 def get_baseline(response: Response, name: str) -> str:
@@ -292,30 +336,6 @@ def get_baseline(response: Response, name: str) -> str:
             f"non-empty answer, got {baseline!r:.60}"
         )
     return answer
-
-
-def _format_chat(messages: Sequence[Message], tools: Sequence[Mapping[str, Any]]) -> str:
-    turns = [("tools", _to_json(list(tools)))] if tools else []
-    turns += [
-        (message["role"], _format_turn(message["content"], message.get("tool_calls", ())))
-        for message in messages
-    ]
-    if len(turns) == 1 and turns[0][0] == "user":
-        return turns[0][1]
-    return _join_turns(turns)
-
-
-def _join_turns(turns: Iterable[tuple[str, str]]) -> str:
-    return "\n\n".join(f"{role}: {text}" for role, text in turns)
-
-
-def _format_turn(content: str, tool_calls: Iterable[Mapping[str, Any]]) -> str:
-    calls = (_to_json(call.get("function", call)) for call in tool_calls)
-    return "\n".join(filter(None, [content, *(f"<tool_call>{c}</tool_call>" for c in calls)]))
-
-
-def _to_json(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False, default=str)
 
 
 class _Escaped:

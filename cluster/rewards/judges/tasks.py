@@ -22,13 +22,8 @@ from cluster.data.results import catch_invalid
 from cluster.errors import IncompleteInput, RewardError, TooLong
 from cluster.rewards.groups import make_lone_member_error
 from cluster.rewards.judges.criteria import Criterion, read_criteria
-from cluster.rewards.judges.prompt import (
-    NEUTRAL_RESPONSE,
-    Prompt,
-    PromptRenderer,
-    format_response,
-    get_baseline,
-)
+from cluster.rewards.judges.prompt import NEUTRAL_RESPONSE, Prompt, PromptRenderer, get_baseline
+from cluster.rewards.judges.transcript import format_response
 from cluster.rewards.judges.verdict import Rating, Result
 
 
@@ -120,10 +115,11 @@ class Tasks:
         return self._count_tokens(render()) if self._count_tokens else 0
 
     def _compare_with_baseline(self, response: Response, field: str) -> Task:
-        own = format_response(response)
-        other = get_baseline(response, field)
-        orders = [(own, other), (other, own)][: 1 + self._config.both_orders]
-        verdicts = yield Round([self._pair(response, *texts, None) for texts in orders])
+        baseline = get_baseline(response, field)
+        prompts = [self._pair(response, response, baseline, None)]
+        if self._config.both_orders:
+            prompts.append(self._pair(response, baseline, response, None))
+        verdicts = yield Round(prompts)
         shares = [_split(verdict)[i] for i, verdict in enumerate(_require_verdicts(verdicts))]
         return [Rating(fmean(shares), dict(zip(("first", "second"), shares, strict=False)))]
 
@@ -131,6 +127,8 @@ class Tasks:
         """Compare a group's members. One that makes its comparisons fail is left out of all."""
         self._list_pairs(range(len(group)))  # The limit on comparisons comes before any work.
         n_shared = _count_shared_messages(group)
+        if self._config.part != "episode":  # A simulated user may open each episode differently.
+            _require_shared_prompt(group, n_shared)
         if any(has_media(member.messages[n_shared:]) for member in group):
             raise IncompleteInput(
                 "the members of a group have different images, but a comparison shows only those "
@@ -139,8 +137,8 @@ class Tasks:
         texts = [format_response(member, n_shared) for member in group]
 
         def show(i: int, j: int | None = None) -> Callable[[], Prompt]:
-            second = NEUTRAL_RESPONSE if j is None else texts[j]
-            return self._pair(group[i], texts[i], second, n_shared)
+            second = NEUTRAL_RESPONSE if j is None else group[j]
+            return self._pair(group[i], group[i], second, n_shared)
 
         verdicts: dict[Pair, Result] = {}
         errors = self._find_too_long(texts, show) if self._count_tokens else {}
@@ -192,7 +190,7 @@ class Tasks:
         return sorted({order for i, j in pairs for order in [(i, j), (j, i)][:n_orders]})
 
     def _pair(
-        self, response: Response, first: str, second: str, n: int | None
+        self, response: Response, first: Response | str, second: Response | str, n: int | None
     ) -> Callable[[], Prompt]:
         return partial(self._renderer.render_pair, response, first, second, n, **self._variables)
 
@@ -257,17 +255,22 @@ def _average(verdicts: Mapping[Pair, Result]) -> dict[int, Rating]:
 
 
 def _count_shared_messages(group: Sequence[Response]) -> int:
-    """Return how many messages all members begin with. Raises IncompleteInput without a prompt."""
+    """Return how many messages all members begin with."""
     columns = zip(*(member.messages for member in group), strict=False)
     n_shared = 0
     for first, *others in columns:
         if any(other != first for other in others):
             break
         n_shared += 1
+    return n_shared
+
+
+def _require_shared_prompt(group: Sequence[Response], n_shared: int) -> None:
+    """Raise IncompleteInput if the members seem to answer different prompts."""
     is_whole = all(len(member.messages) == n_shared for member in group)
     if not is_whole and not any(m["role"] == "user" for m in group[0].messages[:n_shared]):
         raise IncompleteInput(
             f"the members of a group differ in message {n_shared}, before they share a user "
-            "message; give responses to different prompts different group ids"
+            "message; give responses to different prompts different group ids, or set "
+            "`judge.part: episode` to compare episodes of one task"
         )
-    return n_shared

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Self
 from cluster.data.conversation import as_list
 from cluster.data.group_ids import Groups, check_grouping
 from cluster.data.padding import PaddingCheck
+from cluster.data.reward_log import get_reward_log
 from cluster.data.trainer_values import TrainerRewards
 from cluster.data.transforms import Transforms, uses_groups
 from cluster.serving.call_merger import MAX_HOLD_S, CallMerger, MergedCalls
@@ -111,6 +112,7 @@ class Client(ABC):
         _check_grouping(items, options)
         results = self._score(items, options)
         self._media.warn_if_unseen(self.reward_plan, items, results)
+        get_reward_log().record_warnings(results)
         self._padding.warn(items, results)
         if strict:
             raise_first_error(results)
@@ -286,6 +288,7 @@ class AsyncClient(ABC):
             _check_grouping(items, options)
             results = await self._score(items, options)
         await self._media.warn_if_unseen(self.reward_plan, items, results)
+        get_reward_log().record_warnings(results)
         self._padding.warn(items, results)
         if strict:
             raise_first_error(results)

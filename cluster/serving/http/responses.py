@@ -160,7 +160,7 @@ def _render_entry(item: QueryItem, result: ScoreResult | TokenizedChat) -> dict[
 
 
 def _render_composite_fields(result: ScoreResult) -> dict[str, Any]:
-    # Two keys are separate because released clients reject unknown keys inside a component.
+    # Details are separate because released clients reject unknown keys inside a component.
     fields = {
         "components": {name: _render_component(one) for name, one in result.components.items()},
         "failures": {
@@ -170,6 +170,9 @@ def _render_composite_fields(result: ScoreResult) -> dict[str, Any]:
         },
         "component_settings": {
             name: one.settings for name, one in result.components.items() if one.settings
+        },
+        "component_warnings": {
+            name: one.warning for name, one in result.components.items() if one.warning
         },
         "unrouted": result.unrouted,
     }

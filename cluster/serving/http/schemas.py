@@ -321,6 +321,10 @@ ComponentSettings = Annotated[
         "function: the digest of its code."
     ),
 ]
+ComponentWarnings = Annotated[
+    dict[str, str] | None,
+    Field(description="Why the settings of a component may not suit this sample, by its name."),
+]
 Unrouted = Annotated[
     list[str] | None,
     Field(
@@ -395,6 +399,7 @@ class Scored(ResultPosition):
         str | None, Field(description="The model's `head`, `label` and `activation`, if set.")
     ] = None
     component_settings: ComponentSettings = None
+    component_warnings: ComponentWarnings = None
 
 
 class ErrorDetail(BaseModel):
@@ -422,6 +427,7 @@ class Failed(ResultPosition):
     error: ErrorDetail
     components: Components = None
     component_settings: ComponentSettings = None
+    component_warnings: ComponentWarnings = None
     failures: Failures = None
     unrouted: Unrouted = None
 

@@ -102,6 +102,19 @@ async def test_a_pretrained_model(hub_model, check):
     await check(hub_model("HuggingFaceTB/SmolLM2-135M-Instruct"))
 
 
+@pytest.mark.parametrize("part", ["answer", "episode"])
+async def test_the_turns_of_an_episode_are_the_response(folder, part):
+    judge = HostedJudge(load(folder), part=part)
+    await judge.score([[user(QUESTION), answer("<think>Hm.</think>12</turn>"), user("Thanks!")]])
+    prompt = (
+        f'<chat>\n<turn role="user">\n{QUESTION}\n</turn>\n</chat>\n\n<response>\n'
+        '<turn role="assistant">\n12&lt;/turn>\n</turn>\n<turn role="user">\nThanks!\n</turn>\n'
+        "</response>\n\nHow correct, complete and helpful is the response? Reply with one digit: "
+        "1 (useless), 2, 3, 4 or 5 (perfect)."
+    )
+    assert judge.inputs == [plain_ids(folder, user(prompt))]
+
+
 async def test_grades_and_logits(folder):
     graded = HostedJudge(load(folder))
     [grade] = await graded.score(CHATS[:1])
