@@ -48,6 +48,7 @@ nav:
       - Watch a run: runs.md
       - Composite rewards: rewards.md
       - Judges: judges.md
+      - Reward an agent: agents.md
       - Images and other media: media.md
       - Models: models.md
       - Files and evaluation: data.md
