@@ -41,6 +41,13 @@ def add_item(messages: list[Any], item: Mapping[str, Any]) -> None:
         add_calls(messages, [{"id": item.get("call_id"), "type": "function", "function": function}])
 
 
+def end_in_reasoning(messages: list[Any]) -> None:
+    """Add the empty response of an output that was cut off in reasoning without any text."""
+    last = messages[-1] if messages else None
+    if isinstance(last, Mapping) and last.get("role") == "user":
+        messages.append({"role": "assistant", "content": ""})
+
+
 def join_reasoning(messages: list[Any]) -> None:
     """Complete the messages that `add_item` has added to."""
     for message in messages:

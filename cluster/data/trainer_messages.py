@@ -32,6 +32,7 @@ def convert_messages(messages: Iterable[Any]) -> list[Any]:
         InvalidInput: A tool call is not a JSON object with a name, or a ShareGPT role is unknown.
     """
     converted: list[Any] = []
+    fields = None
     for message in messages:
         fields = read_fields(message)
         if fields is None:
@@ -46,6 +47,8 @@ def convert_messages(messages: Iterable[Any]) -> list[Any]:
             if fields.get("role") == "assistant" and responses_api.awaits_answer(converted):
                 fields = converted.pop() | fields
             converted.append(fields)
+    if fields and "role" not in fields and fields.get("type") == "reasoning":
+        responses_api.end_in_reasoning(converted)
     responses_api.join_reasoning(converted)
     return drop_table_nulls(converted)
 

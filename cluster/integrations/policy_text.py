@@ -14,7 +14,7 @@ from cluster.data.calls_in_flight import track_call
 from cluster.data.conversation import Reader
 from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
-from cluster.data.text.tools_as_text import write_tools_as_text
+from cluster.data.text.tools_as_text import CALLS_AT_FAULT, write_tools_as_text
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.types import Conversation, Score
@@ -85,6 +85,13 @@ def _get_conversation(sample: Sample) -> Any:
     return sample.to_conversation() if isinstance(sample, Reading) else sample
 
 
+def _is_rejected(result: Score | RewardError | None) -> bool:
+    """Return whether a sample was invalid, even if a substitute hides that its calls were."""
+    if isinstance(result, Score):
+        return any(CALLS_AT_FAULT in part.message for part in result.components.values())
+    return type(result) is InvalidInput
+
+
 class _Call:
     """The requests of one call.
 
@@ -120,7 +127,7 @@ class _Call:
             i: write_tools_as_text(sample.chat)  # type: ignore[arg-type]
             for i, sample in enumerate(self._samples)
             if isinstance(sample, Reading) and sample.tools == "parsed"
-            if type(self.results[i]) is InvalidInput
+            if _is_rejected(self.results[i])
         }
         if groups is not None:  # A group is always sent whole.
             again = {groups[i] for i in as_text}

@@ -75,6 +75,8 @@ def build_conversation(prompt: Any, completion: Any) -> Conversation:
         return before, after[0]["content"]
     if not after:  # Otherwise the prompt itself would be scored.
         return before, ""
+    if all(message["role"] in ("tool", "user") for message in after):
+        after = [{"role": "assistant", "content": ""}, *after]
     return [*append_response(before, after[0]), *after[1:]]
 
 

@@ -16,6 +16,7 @@ from cluster.config import JudgeConfig
 from cluster.config.loader import parse_config
 from cluster.data.response import parse_response
 from cluster.data.text.tools_as_text import write_tools_as_text
+from cluster.integrations.samples import build_conversation, to_messages
 from cluster.rewards.components import Components, Question
 from cluster.rewards.judges.checks import find_judge_problems
 from cluster.rewards.judges.prompt import PromptRenderer
@@ -144,11 +145,23 @@ async def test_compared_episodes_include_the_turns_that_they_share():
     assert read_turns(prompt, "response_1") == as_turns(*group[0][1:])
 
 
-@pytest.mark.parametrize("empty", [([TASK, REPLY, THANKS], ""), [TASK, REPLY, THANKS, answer("")]])
+@pytest.mark.parametrize(
+    "empty",
+    [
+        ([TASK, REPLY, THANKS], ""),
+        [TASK, REPLY, THANKS, answer("")],
+        to_messages([TASK, REPLY, THANKS, {"type": "reasoning", "summary": []}]),
+    ],
+)
 async def test_an_empty_completion_stays_an_empty_response(empty):
     [prompt] = await ask([empty])
     assert read_block(prompt, "response") == ""
     assert read_block(prompt, "chat").endswith("assistant: No rain.\n\nuser: Thanks!")
+
+
+async def test_a_completion_without_an_assistant_turn_does_not_rate_the_prompt():
+    [prompt] = await ask([build_conversation([TASK, REPLY, THANKS], [FORECAST])])
+    assert "No rain." not in read_block(prompt, "response")
 
 
 async def test_a_users_prompt_keeps_its_empty_response_and_the_reasoning_in_chat():

@@ -12,7 +12,7 @@ from cluster.data.serialized import load_json
 from cluster.engine.encoding.rendering import to_chat_with_tools
 from cluster.types import Chat, ChatWithTools, Message
 
-_ORDINARY = {"type": "function", "function": {"name": "f", "arguments": {"a": "x"}}}
+_ORDINARY = {"function": {"name": "f", "arguments": {"a": "x"}}}
 
 
 def iter_argument_forms(chat: Chat | ChatWithTools) -> Iterator[ChatWithTools]:
@@ -34,8 +34,8 @@ def iter_argument_forms(chat: Chat | ChatWithTools) -> Iterator[ChatWithTools]:
 def iter_ordinary_calls(chat: Chat | ChatWithTools) -> Iterator[ChatWithTools]:
     """Yield `chat` with ordinary calls in place of the assistant's, if it has any.
 
-    The second form has one call per turn, and no text beside it. The ids stay in both, because the
-    trainer chooses them.
+    The second form has one call per turn, and no text beside it. Ids and types stay in both,
+    because the trainer chooses them.
     """
     full_chat = to_chat_with_tools(chat)
     if not any(map(_is_call_turn, full_chat.messages)):
