@@ -27,6 +27,11 @@ VLLM_METHODS = ("gptq", "awq")
 """Quantization methods that only `replica.backend: vllm` serves."""
 RECURRENT_LAYERS = frozenset({"linear_attention", "mamba", "conv", "hybrid"})
 """The layer types of hybrid models, which the engine cannot pack into one forward pass."""
+GLOBAL_LAYER_SIZES = {
+    "head_dim": "global_head_dim",
+    "num_key_value_heads": "num_global_key_value_heads",
+}
+"""Where older versions of Transformers keep the sizes of Gemma 4's global attention layers."""
 VLLM_BATCHES = "`replica.backend: vllm` batches most hybrid models (see 'vLLM backend' in the docs)"
 
 
@@ -76,11 +81,38 @@ def require_supported(model: str, model_config: Any, base: str | None = None) ->
         )
 
 
+def get_text_model(module: Any) -> Any:
+    """Return the part of a Transformers model that reads text, without its head and its towers."""
+    body = getattr(module, "base_model", module)
+    return getattr(body, "language_model", body)
+
+
+def list_layer_sizes(text_config: Any, name: str) -> set[int]:
+    """Return the values of a size such as `head_dim` in a model's layers, which may differ."""
+    is_uneven = getattr(text_config, "is_heterogeneous", False)
+    layers = text_config.per_layer_config if is_uneven else [text_config]
+    sizes = [getattr(layer, name, None) for layer in layers]
+    if not is_uneven and name in GLOBAL_LAYER_SIZES:
+        sizes.append(getattr(text_config, GLOBAL_LAYER_SIZES[name], None))
+    return {size for size in sizes if isinstance(size, int) and size}
+
+
 def is_hybrid(model_config: Any) -> bool:
     """Return whether some layers keep a recurrent or convolutional state instead of a KV cache."""
     text = model_config.get_text_config()
     types = getattr(text, "layer_types", None) or getattr(text, "layers_block_type", None) or ()
     return not RECURRENT_LAYERS.isdisjoint(types)
+
+
+def has_delta_layers(text_config: Any) -> bool:
+    """Return whether a model has the Gated DeltaNet layers that the engine can pack."""
+    is_known = text_config.model_type.startswith(("qwen3_5", "qwen3_next"))
+    return is_known and is_hybrid(text_config)
+
+
+def needs_vllm_to_batch(model_config: Any) -> bool:
+    """Return whether a model is a hybrid whose recurrent layers the engine cannot pack."""
+    return is_hybrid(model_config) and not has_delta_layers(model_config.get_text_config())
 
 
 def require_encoder_settings(config: EngineConfig, is_adapter: bool) -> None:

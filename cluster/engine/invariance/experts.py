@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from transformers.integrations.moe import ExpertsInterface
 
+from cluster.engine.checkpoint.formats import get_text_model
 from cluster.engine.invariance.probing import find_invariant_cpu_sizes
 from cluster.engine.invariance.weight_layout import list_linear_layers
 from cluster.engine.padding import round_up_to_bucket
@@ -52,14 +53,18 @@ def enable_expert_padding(module: Any, largest: int) -> bool:
     if not sizes:
         return False
     _pad_experts_to(module, sizes)
-    return True
+    return all(part.config._experts_implementation == IMPLEMENTATION for part in experts)
 
 
 def _pad_experts_to(module: Any, sizes: tuple[int, ...]) -> None:
     """Make each expert in `module` pad its token count up to one of the ascending `sizes`."""
     for part in _find_experts(module):
         part.row_counts = sizes
-    module.set_experts_implementation(IMPLEMENTATION)
+    # Transformers ignores the call on a classifier that it does not define itself. Other such
+    # families stay unpadded, and so unbatched, because padding would change their released bits.
+    is_text_padded = module.config.model_type.startswith(("gemma4", "qwen3_5"))
+    owner = get_text_model(module) if is_text_padded else module
+    owner.set_experts_implementation(IMPLEMENTATION)
 
 
 def find_expert_widths(module: Any) -> set[int]:

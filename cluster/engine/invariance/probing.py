@@ -234,7 +234,8 @@ def _apply(layer: Matmul, rows: Tensor, n_rows: int) -> Tensor:
     """Run the layer's kernel on the first `n_rows` rows, without its hooks."""
     if type(layer) is nn.Linear:
         return linear(rows[:n_rows], layer.weight, layer.bias)
-    return layer.forward(rows[:n_rows])
+    output: Tensor | tuple[Tensor, ...] = layer.forward(rows[:n_rows])
+    return output if isinstance(output, Tensor) else output[0]  # A router also returns its choices.
 
 
 def _repeat(rows: Tensor, n_rows: int) -> Tensor:
