@@ -63,6 +63,9 @@ def compute_label_mass(
     weight_VD = get_embedding(model) if rows.is_tied else parts["weight"]
     chunks = torch.split(weight_VD, ROWS_PER_CHUNK)
     logits_V = torch.cat([chunk.cpu().float() @ hidden_D for chunk in chunks])
-    probabilities_V = (logits_V + parts.get("bias", 0)).softmax(0)
+    logits_V = logits_V + parts.get("bias", 0)
+    if rows.softcap:
+        logits_V = rows.softcap * torch.tanh(logits_V / rows.softcap)
+    probabilities_V = logits_V.softmax(0)
     mass = probabilities_V[[rows.ids[token] for token in tokens]].sum()
     return float(mass), int(probabilities_V.argmax()), float(probabilities_V.max())

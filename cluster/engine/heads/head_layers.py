@@ -37,12 +37,14 @@ class TokenRows(NamedTuple):
         shapes: The shape of each tensor of the LM head, by name.
         is_tied: Whether the LM head's weight is the input embedding.
         dtype: The dtype to which the rows are rounded.
+        softcap: If set, the model's logits are softcap * tanh(logits / softcap).
     """
 
     ids: Mapping[str, int]
     shapes: Mapping[str, tuple[int, ...]]
     is_tied: bool
     dtype: torch.dtype
+    softcap: float | None = None
 
 
 class RewardHead(nn.Module):
@@ -109,6 +111,8 @@ class RewardHead(nn.Module):
             gate_GK: The outputs of the gating network, which determine the weight of each head
                 output. It has one row, or none if the head has no gating network.
         """
+        if self.token_rows and (cap := self.token_rows.softcap):
+            outputs_RK = cap * np.tanh(outputs_RK / cap)
         weights_K = self._fixed_weights_K
         if self.head.gate is not None:
             weights_K = gate_GK[0]

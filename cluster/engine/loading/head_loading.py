@@ -89,15 +89,10 @@ def _select_token_rows(
         ModelRefused: The model has no LM head, scales its logits, or lacks one of the tokens.
     """
     text_config = module.config.get_text_config()
-    scaling_keys = (
-        "final_logit_softcapping",
-        "logits_scaling",
-        "logit_scale",
-        "lm_head_multiplier",
-    )
+    scaling_keys = "logits_scaling", "logit_scale", "lm_head_multiplier"
     if any(getattr(text_config, name, None) for name in scaling_keys):
         raise ModelRefused(
-            f"{config.model!r} scales or soft-caps its logits, which is not supported for a reward "
+            f"{config.model!r} scales its logits, which is not supported for a reward "
             "head that reads token logits (`tokens`); use another checkpoint, or a head with its "
             "own weights (`layers` in the head's JSON description)"
         )
@@ -125,4 +120,6 @@ def _select_token_rows(
         stored = getattr(torch, config.dtype)
         is_tied = torch.equal(own.cpu().to(stored), embedding[ids].cpu().to(stored))
     shapes = {name: tuple(tensor.shape) for name, tensor in saved.items()}
-    return rows, TokenRows(dict(zip(head.tokens, ids, strict=True)), shapes, is_tied, dtype)
+    softcap = getattr(text_config, "final_logit_softcapping", None)
+    ids_by_token = dict(zip(head.tokens, ids, strict=True))
+    return rows, TokenRows(ids_by_token, shapes, is_tied, dtype, softcap)

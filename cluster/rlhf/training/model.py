@@ -386,7 +386,15 @@ def _make_trainable(score: RewardHead) -> RewardHead:
     Reward normalization is removed, because training would make its stored mean and standard
     deviation outdated. A head whose reward is a weighted sum of token logits becomes an equivalent
     linear layer with one output and no bias.
+
+    Raises:
+        ModelRefused: The logits are soft-capped, so there is no such layer.
     """
+    if score.token_rows and score.token_rows.softcap:
+        raise ModelRefused(
+            "cannot train a head that reads token logits, because this model soft-caps them; "
+            "leave `head` out to train a new linear head"
+        )
     head = replace(score.head, normalise="no", mean=0.0, deviation=1.0)
     tensors = {saved: score.get_parameter(key).data for key, saved in score.saved_names.items()}
     if head.tokens:
