@@ -21,7 +21,7 @@ from cluster.engine.checkpoint import (
     reject_unreachable,
     resolve_custom_head,
 )
-from cluster.engine.checkpoint.formats import VLLM_BATCHES, is_hybrid
+from cluster.engine.checkpoint.formats import VLLM_BATCHES, needs_vllm_to_batch
 from cluster.engine.device import resolve_device
 from cluster.engine.encoding.ambiguities import list_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder
@@ -53,7 +53,7 @@ def model_checks(config: EngineConfig) -> Iterator[Check]:
     yield check
     if check.state == "problem":
         return
-    if is_hybrid(load_config(config)) and resolve_custom_head(config) is None:
+    if needs_vllm_to_batch(load_config(config)) and resolve_custom_head(config) is None:
         found = f"the engine scores this hybrid model one chat at a time; {VLLM_BATCHES}"
         yield Check("batching", "note", found)
     load_encoder = cache(partial(ChatEncoder.load, config))

@@ -33,9 +33,11 @@ from cluster.engine.checkpoint import (
     download,
     has_own_head,
     is_headless,
+    load_config,
     pin,
     resolve_load_dtype,
 )
+from cluster.engine.checkpoint.formats import has_delta_layers
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.device import check_device, configure_cublas, resolve_device
 from cluster.engine.encoding.ambiguities import warn_about_ambiguities
@@ -222,12 +224,26 @@ class Engine:
     def _load_within(cls, limit: MemoryLimit, config: EngineConfig) -> Engine:
         """Load the model, and prove that the limit changes neither its plan nor what it accepts."""
         require_weights_fit(config)
+        result = cls._try_within(limit, config, True)
+        if isinstance(result, str) and config.numerics != "reference":
+            text_config = load_config(config).get_text_config()
+            if has_delta_layers(text_config):  # One chat at a time may still fit.
+                release_cuda_cache()
+                unpacked = cls._try_within(limit, config, False)
+                result = result if isinstance(unpacked, str) else unpacked
+        if isinstance(result, str):
+            raise make_limit_error(config, result)
+        return result
+
+    @classmethod
+    def _try_within(cls, limit: MemoryLimit, config: EngineConfig, scans: bool) -> Engine | str:
+        """Return the loaded engine, or what does not fit `limit`."""
         limit.enforce()
         device = resolve_device(config.device)
         shortage = "its load-time checks"
         n_failed = count_failed_allocations(device)
         try:
-            engine = cls._load(config)
+            engine = cls._load(config, scans)
             is_complete = count_failed_allocations(device) == n_failed
             if is_complete:
                 shortage = engine._fill(limit)
@@ -238,7 +254,7 @@ class Engine:
                 limit.lift()
                 raise
         limit.lift()
-        raise make_limit_error(config, shortage)
+        return shortage
 
     def _fill(self, limit: MemoryLimit) -> str:
         """Take all of `limit`, with a cache that a full batch allows. Return what does not fit."""
@@ -259,7 +275,7 @@ class Engine:
             cache.resize(cache.max_bytes // 2)
 
     @classmethod
-    def _load(cls, config: EngineConfig) -> Engine:
+    def _load(cls, config: EngineConfig, scans: bool = True) -> Engine:
         config = resolve_load_dtype(pin(config))
         require_loadable(config)
         plan_memory(config)  # Rejects a model that cannot fit before it is downloaded.
@@ -276,6 +292,7 @@ class Engine:
             model = load_sharded(config, encoder.max_tokens)
         else:
             model = PackedRewardModel.load(config, memory.upcast_per_layer)
+            model.lacks_memory_to_scan = not scans
         if is_headless(config):
             engine = cls(model, encoder, config)
             engine.info = replace(engine.info, headless=True)

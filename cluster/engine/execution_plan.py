@@ -7,6 +7,7 @@ lack of memory is reported as such, and never switches a FlashAttention version 
 
 | step | options, best first |
 |---|---|
+| scan of recurrent layers | native or fla, torch, Transformers without packing |
 | attention | FlashAttention 3 or 4, `varlen` or `tiled`, `eager`, Transformers without packing |
 | layers | fused with Triton or native kernels, fused in plain torch, Transformers' layers |
 | batch invariance | shared prefixes, no shared prefixes, one conversation per forward pass |
@@ -38,9 +39,10 @@ from cluster.engine.model.merged_linear import NativeLinear
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.out_of_memory import NO_MEMORY_TO_CHECK, is_out_of_memory, run_if_it_fits
 from cluster.engine.padding import round_up_to_bucket
+from cluster.engine.recurrence.layers import list_scan_choices
 from cluster.engine.self_checks.reduced_model import TRIAL_SOFTCAP
 from cluster.engine.tuning import largest_forward
-from cluster.errors import ModelRefused
+from cluster.errors import ModelRefused, install_hint
 
 NATIVE_ROW_STEP = 8
 """With the native CPU matmul, batches are padded to a multiple of this many tokens."""
@@ -58,9 +60,12 @@ class ExecutionPlan:
     shares_prefixes: bool
     cuda_graph_rows: int
     fallbacks: tuple[str, ...]
+    scan: str | None = None
 
     def __str__(self) -> str:
         parts = [f"{self.layers} layers", f"{self.attention} attention"]
+        if self.scan:
+            parts.append(f"{self.scan} scan")
         parts.append("prefix sharing" if self.shares_prefixes else "no prefix sharing")
         if self.cuda_graph_rows:
             parts.append(f"CUDA graphs up to {self.cuda_graph_rows} tokens")
@@ -99,6 +104,7 @@ def select_execution_plan(
         shares_prefixes=model.shares_prefixes,
         cuda_graph_rows=max(model.graphs, default=0),
         fallbacks=tuple(model.fallbacks),
+        scan=model.scan,
     )
 
 
@@ -106,6 +112,10 @@ def _select_attention(model: PackedRewardModel, max_tokens: int) -> None:
     with disable_input_rounding(model.module):
         if model.numerics == "reference":
             self_checks.select_forward_mode(model, max_tokens)
+            return
+        if model.recurrent_layers and (reason := _select_scan(model)):
+            self_checks.require_transformers_forward(model, max_tokens)
+            self_checks.stop_packing(model, max_tokens, reason)
             return
         # Without `num_splits`, FlashAttention 3 splits the keys by what else is in the batch.
         if _resolve_backend_name(model) == "varlen" and not (
@@ -120,6 +130,31 @@ def _select_attention(model: PackedRewardModel, max_tokens: int) -> None:
                 return
     for name, reason in rejected.items():
         model.record_fallback(f"The attention backend {name} failed its self-check: {reason}")
+
+
+def _select_scan(model: PackedRewardModel) -> str | None:
+    """Select the fastest scan that passes its self-check, or return why there is none."""
+    if model.lacks_memory_to_scan:
+        return "packing its recurrent layers needs a higher `max_memory_gib`"
+    choices = list_scan_choices(model.recurrent_layers[0], model.device, model.dtype)
+    for name in choices:
+        try:
+            if self_checks.is_scan_accurate(model, name):
+                model.scan = name
+                break
+            reason = "its output differs from Transformers'"
+        except Exception as error:  # Compilers and optional kernel packages raise many types.
+            if is_out_of_memory(error):
+                raise
+            reason = self_checks.summarize_error(error)
+        model.record_fallback(f"The {name} scan is not used: {reason}")
+    else:
+        return "no scan of its recurrent layers passes the self-check"
+    if model.device.type == "cuda" and model.dtype.itemsize == 2 and "fla" not in choices:
+        model.record_fallback(
+            f"The recurrent layers are slow without fla; run: {install_hint('fla')}"
+        )
+    return None
 
 
 def _check_attention(model: PackedRewardModel, max_tokens: int) -> str | None:
@@ -377,6 +412,9 @@ def _compile(model: PackedRewardModel, max_tokens: int) -> bool:
     The layers stay uncompiled if there is no compiler, if a trial batch fails or changes, or if
     compiling would break the model's batch invariance.
     """
+    if model.scan:
+        model.record_fallback("The layers are not compiled: recurrent layers do not support it")
+        return False
     if not has_compiler(model.device):
         language = "C++" if model.device.type == "cpu" else "Triton or C"
         model.record_fallback(f"The layers are not compiled: no {language} compiler was found")

@@ -114,6 +114,8 @@ class _Model:
         """Return the memory of the self-checks' copy of the first layers."""
         types = list(getattr(self.text, "layer_types", None) or ())
         n_layers = max([2, *(types.index(each) + 1 for each in types)])
+        if self.text.model_type.startswith("gemma4"):  # Layers own, store or reuse their keys.
+            n_layers = len(set(types)) * (3 if self.text.num_kv_shared_layers else 1)
         if is_fused and get_itemsize(config) == 2 and not config.quantization:
             return 2 * n_layers * self.n_per_layer + 128 * MIB  # It is merged in 16 bits.
         return int(4 * (n_layers + 0.5) * self.n_per_layer)

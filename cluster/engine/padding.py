@@ -9,8 +9,8 @@ of which has a bucket size.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -91,12 +91,18 @@ def map_rows(
     return out
 
 
-@contextmanager
-def split_matmuls(layers: Iterable[nn.Module], max_rows: int) -> Iterator[None]:
+def split_matmuls(layers: Iterable[nn.Module], max_rows: int) -> AbstractContextManager[None]:
     """Within the `with` block, make the linear `layers` process at most `max_rows` rows at once."""
-    previous_forwards = {layer: vars(layer).get("forward") for layer in layers}
-    for layer in previous_forwards:
-        vars(layer)["forward"] = partial(_run_in_pieces, layer.forward, max_rows)
+    forwards = {layer: partial(_run_in_pieces, layer.forward, max_rows) for layer in layers}
+    return replace_forwards(forwards)
+
+
+@contextmanager
+def replace_forwards(forwards: Mapping[nn.Module, Callable[..., Tensor]]) -> Iterator[None]:
+    """Within the `with` block, give each module its function in `forwards` as its `forward`."""
+    previous_forwards = {layer: vars(layer).get("forward") for layer in forwards}
+    for layer, new in forwards.items():
+        vars(layer)["forward"] = new
     try:
         yield
     finally:

@@ -273,7 +273,10 @@ class CachedForward:
             query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
         ) -> Tensor:
             n_kv, n_rows, size = key_KTD.shape
-            self.layout[layer.layer] = SlotFormat((2 * n_kv, size), key_KTD.dtype, key_KTD.device)
+            # A recurrent layer's keys and values have one head each, of different sizes.
+            axis = 1 if layer.recurrence is None else 2
+            shape = (2 * n_kv, size) if axis == 1 else (n_kv, size + value_KTD.shape[2])
+            self.layout[layer.layer] = SlotFormat(shape, key_KTD.dtype, key_KTD.device)
             if not n_read and not n_written:
                 return attend(query_HTD, key_KTD, value_KTD, layer)
             if (pool := unused.pop(layer.layer, None)) is None:
@@ -281,13 +284,14 @@ class CachedForward:
                     f"layer {layer.layer} ran attention twice or has no KV storage; the prefix "
                     "cache requires each layer to call attention exactly once per forward pass"
                 )
-            states = pool.new_empty(n_read + n_rows, 2 * n_kv, size)
+            states = pool.new_empty(n_read + n_rows, *shape)
             if n_read:
                 torch.index_select(pool, 0, read_C, out=states[:n_read])
-            torch.cat([key_KTD.transpose(0, 1), value_KTD.transpose(0, 1)], 1, out=states[n_read:])
+            parts = [key_KTD.transpose(0, 1), value_KTD.transpose(0, 1)]
+            torch.cat(parts, axis, out=states[n_read:])
             if n_written:
                 pool.index_copy_(0, write_T, states[n_read : n_read + n_written])
-            key, value = states.transpose(0, 1).chunk(2)
-            return attend(query_HTD, key, value, layer)
+            key, value = torch.split(states, [part.shape[axis] for part in parts], axis)
+            return attend(query_HTD, key.transpose(0, 1), value.transpose(0, 1), layer)
 
         return attend_with_cache

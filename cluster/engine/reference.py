@@ -36,6 +36,7 @@ from cluster.engine.loading.adapter_loading import open_peft_folder, silence_loa
 from cluster.engine.loading.loading import load_module
 from cluster.engine.self_checks.default_attention import select_transformers_attention
 from cluster.engine.self_checks.trials import disable_cudnn_attention
+from cluster.engine.transformers_attention import set_attention
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools
 
@@ -191,7 +192,7 @@ class TransformersReference:
         default = model.config._attn_implementation
         attention = select_transformers_attention(model, default, self._max_tokens)
         if attention != default:
-            model.set_attn_implementation(attention)
+            set_attention(model, attention)
         return model
 
     def _load_model(self) -> Any:

@@ -23,6 +23,12 @@ SOFT_CAPPED_TYPES = ("gemma2", "vaultgemma", "t5gemma")
 """The models with soft-capped attention for which a Transformers version defaults to `sdpa`."""
 
 
+def set_attention(module: Any, name: str) -> None:
+    """Select the attention implementation for text. An audio or vision tower may not support it."""
+    has_towers = getattr(module.config, "text_config", None) is not None
+    module.set_attn_implementation({"": name, "text_config": name} if has_towers else name)
+
+
 def has_softcap(config: Any) -> bool:
     """Return whether the model soft-caps its attention scores, which `sdpa` cannot do."""
     cap = getattr(config.get_text_config(), "attn_logit_softcapping", None)
@@ -37,7 +43,7 @@ def replace_sdpa_if_capped(config: Any, name: str) -> str:
 def keep_softcap(module: Any) -> None:
     """Make a loaded Transformers model apply its soft-capping, if it would otherwise drop it."""
     if replace_sdpa_if_capped(module.config, module.config._attn_implementation) == EAGER_BLOCKS:
-        module.set_attn_implementation(EAGER_BLOCKS)
+        set_attention(module, EAGER_BLOCKS)
 
 
 def select_exact_attention(config: Any, default: str) -> str:

@@ -30,6 +30,36 @@ from cluster.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)
+class Recurrence:
+    """The parameters of a Gated DeltaNet layer between its input and output projections.
+
+    C is the number of channels of its convolution, W that convolution's width, H the number of
+    value heads and V their size.
+    """
+
+    n_key_heads: int
+    key_size: int
+    conv_weight_CW: Tensor
+    log_rate_H: Tensor
+    step_bias_H: Tensor
+    norm_weight_V: Tensor
+    norm_epsilon: float
+
+    @property
+    def n_value_heads(self) -> int:
+        return len(self.log_rate_H)
+
+    @property
+    def value_size(self) -> int:
+        return len(self.norm_weight_V)
+
+    @property
+    def n_earlier_tokens(self) -> int:
+        """How many tokens before a token the convolution reads."""
+        return self.conv_weight_CW.shape[1] - 1
+
+
+@dataclass(frozen=True, slots=True)
 class LayerAttention:
     """The options of one layer's causal attention.
 
@@ -40,6 +70,8 @@ class LayerAttention:
         sinks_H: Attention sinks: one extra score per head in the softmax's denominator.
         alibi_slopes_H: The ALiBi slope of each head. A score falls by it per token of distance.
         layer: The index of the layer.
+        recurrence: If set, the call is the scan of a recurrent layer. Its queries are then the
+            output gate, its keys the convolution's input, and its values the scan's gates.
     """
 
     scale: float
@@ -48,6 +80,7 @@ class LayerAttention:
     sinks_H: Tensor | None = None
     alibi_slopes_H: Tensor | None = None
     layer: int = 0
+    recurrence: Recurrence | None = None
 
     @property
     def alters_scores(self) -> bool:

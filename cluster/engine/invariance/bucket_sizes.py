@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from cluster.engine.checkpoint.formats import list_layer_sizes
 from cluster.engine.invariance.experts import enable_expert_padding, find_expert_widths, has_experts
 from cluster.engine.invariance.probing import (
     GPU_ANCHOR_ROWS,
@@ -83,7 +84,5 @@ def _find_widths(module: Any) -> set[int]:
     """Return the feature sizes of the model's activations, such as its hidden and head sizes."""
     layers = list_linear_layers(module.base_model)
     widths = {n for layer in layers for n in (layer.in_features, layer.out_features)}
-    head_dim = getattr(module.config.get_text_config(), "head_dim", None)
-    return (
-        widths | find_expert_widths(module) | ({head_dim} if isinstance(head_dim, int) else set())
-    )
+    head_sizes = list_layer_sizes(module.config.get_text_config(), "head_dim")
+    return widths | find_expert_widths(module) | head_sizes

@@ -59,3 +59,17 @@ inline void store(bf16* at, Floats x) {
   const Halves narrowed = narrow(x);
   std::memcpy(at, &narrowed, sizeof narrowed);
 }
+
+// Returns 2^x with a relative error of 2e-7, for x clamped to the range of normal numbers.
+inline Floats power_of_two(Floats x) {
+  x = x > 126.0f ? splat(126.0f) : x;
+  x = x < -126.0f ? splat(-126.0f) : x;
+  constexpr float SHIFT = 12582912.0f;  // Adding 1.5 * 2^23 rounds to an integer in the low bits.
+  const Floats shifted = x + SHIFT, part = x - (shifted - SHIFT);
+  Floats y = part * 0.001327647129073739f + 0.009675540961325169f;
+  y = y * part + 0.05550713092088699f;
+  y = y * part + 0.24022120237350464f;
+  y = y * part + 0.6931469440460205f;
+  y = y * part + 1.0f;
+  return y * (Floats)(((Words)shifted + 127) << 23);
+}

@@ -10,6 +10,7 @@ import torch
 from cluster.config import EngineConfig
 from cluster.engine.attention import blockwise, resolve_backend, varlen
 from cluster.engine.checkpoint import resolve_load_dtype
+from cluster.engine.checkpoint.formats import has_delta_layers, list_layer_sizes
 from cluster.engine.checkpoint.model_files import find_base_model, has_bundled_adapter
 from cluster.engine.device import compute_dtype
 from cluster.engine.invariance.probing import GPU_ANCHOR_ROWS, GPU_ROW_STEP
@@ -18,6 +19,10 @@ FRAGMENTATION = 1.25
 """The memory that a forward pass needs to have free, relative to its peak."""
 MERGED_ROWS = 5 * varlen.CASCADE_DEPTH
 """The most queries of one chat whose earlier keys fit one piece of cascade attention."""
+PER_LAYER_COPIES = 6
+"""The peak while Gemma 4 normalizes its per-layer inputs in float32, relative to their size."""
+SCAN_COPIES = 15
+"""The float32 tensors of its values' size that Transformers' scan holds at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +38,11 @@ class _Widths:
     def read(cls, text: Any) -> _Widths:
         hidden = text.hidden_size
         n_heads = getattr(text, "num_attention_heads", None) or 1
-        inner = getattr(text, "intermediate_size", None)
-        head_size = getattr(text, "head_dim", None) or hidden // n_heads
-        n_kv = getattr(text, "num_key_value_heads", None) or n_heads
-        inner = inner if isinstance(inner, int) else 4 * hidden
+        head_size = max(list_layer_sizes(text, "head_dim"), default=hidden // n_heads)
+        n_kv = max(list_layer_sizes(text, "num_key_value_heads"), default=n_heads)
+        inner = max(list_layer_sizes(text, "intermediate_size"), default=4 * hidden)
+        if getattr(text, "use_double_wide_mlp", False):
+            inner *= 2
         return cls(hidden, inner, head_size * n_heads, head_size * n_kv)
 
 
@@ -45,16 +51,39 @@ def estimate_activation_bytes(config: EngineConfig, text_config: Any, n_tokens: 
     widths = _Widths.read(text_config)
     itemsize = get_itemsize(config)
     mlp = (5 if has_adapters(config) else 3) * widths.inner
-    if n_routes := getattr(text_config, "num_experts_per_tok", None):
+    if n_routes := _count_routes(text_config):
         inner = getattr(text_config, "moe_intermediate_size", None) or widths.inner
         mlp = max(mlp, n_routes * (4 * inner + 2 * widths.hidden))
     attention = 10 * widths.queries
     if getattr(text_config, "attn_logit_softcapping", None):  # Four float32 copies of the scores.
         attention += 16 * text_config.num_attention_heads * blockwise.GPU_BLOCK // itemsize
     n_values = max(mlp, attention) // config.tensor_parallel + 8 * widths.hidden
+    n_values += _count_per_layer_inputs(text_config)
     if config.numerics == "reference" and getattr(text_config, "sliding_window", None):
         n_values += 2 * min(n_tokens, config.max_tokens or n_tokens)  # Transformers' mask
     return n_tokens * itemsize * n_values
+
+
+def _count_routes(text: Any) -> int:
+    """Return the number of experts that each token is sent to."""
+    if getattr(text, "enable_moe_block", False):
+        return int(text.top_k_experts)
+    return getattr(text, "num_experts_per_tok", None) or 0
+
+
+def _count_per_layer_inputs(text: Any) -> int:
+    """Return the values per token of Gemma 4's per-layer inputs."""
+    if not text.model_type.startswith("gemma4"):
+        return 0
+    return int(PER_LAYER_COPIES * text.num_hidden_layers * text.hidden_size_per_layer_input)
+
+
+def _count_scan_bytes(config: EngineConfig, text: Any) -> int:
+    """Return the bytes per token of Transformers' scan. The packed scans work in small pieces."""
+    if config.numerics != "reference" or not has_delta_layers(text):
+        return 0
+    head_size = max(text.linear_key_head_dim, text.linear_value_head_dim)
+    return int(SCAN_COPIES * text.linear_num_value_heads * head_size * 4)
 
 
 def estimate_chat_bytes(config: EngineConfig, text: Any, n_tokens: int, is_fused: bool) -> int:
@@ -67,7 +96,8 @@ def estimate_chat_bytes(config: EngineConfig, text: Any, n_tokens: int, is_fused
     else:
         mlp = FRAGMENTATION * estimate_activation_bytes(config, text, n_tokens)
     attention = scale * _count_attention_values(config, widths, n_tokens) / config.tensor_parallel
-    return int(max(mlp, attention))
+    scan = FRAGMENTATION * n_tokens * _count_scan_bytes(config, text)
+    return int(max(mlp, attention, scan))
 
 
 def _count_attention_values(config: EngineConfig, widths: _Widths, n_tokens: int) -> int:

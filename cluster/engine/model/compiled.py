@@ -22,8 +22,10 @@ from torch import Tensor
 from transformers import AttentionInterface
 
 from cluster.engine.attention import IMPLEMENTATION, AttentionFn, LayerAttention
+from cluster.engine.checkpoint.formats import get_text_model
 from cluster.engine.kernels.gpu import find_missing_requirement
 from cluster.engine.torch_private import has_cpp_compiler, require_private
+from cluster.engine.transformers_attention import set_attention
 
 Launch = Callable[[], None]
 HiddenFn = Callable[[Tensor, Tensor, AttentionFn], Tensor]
@@ -87,7 +89,8 @@ class ForwardGraph:
             query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
         ) -> Tensor:
             self._launches.append(recorder.end())
-            out_THD = self._get_output_buffer(query_HTD, value_KTD)
+            like = value_KTD if layer.recurrence is None else query_HTD
+            out_THD = self._get_output_buffer(query_HTD, like)
             at = RecordedAttention(query_HTD, key_KTD, value_KTD, layer, out_THD)
             self._attentions.append(at)
             recorder.begin()
@@ -174,13 +177,13 @@ def compile_layers(module: Any, backend: Any = "inductor") -> None:
     attention = registry()[IMPLEMENTATION]
     opaque = torch.compiler.disable(attention)  # type: ignore[no-untyped-call]
     registry.register(UNTRACED_ATTENTION, opaque)
-    module.set_attn_implementation(UNTRACED_ATTENTION)
-    for layer in module.base_model.layers:
+    set_attention(module, UNTRACED_ATTENTION)
+    for layer in get_text_model(module).layers:
         layer.compile(dynamic=True, backend=backend)
 
 
 def uncompile_layers(module: Any) -> None:
     """Undo `compile_layers`."""
-    module.set_attn_implementation(IMPLEMENTATION)
-    for layer in module.base_model.layers:
+    set_attention(module, IMPLEMENTATION)
+    for layer in get_text_model(module).layers:
         layer._compiled_call_impl = None

@@ -29,7 +29,7 @@ from cluster.engine.attention import (
     upload,
 )
 from cluster.engine.attention.chains import list_context_ranges
-from cluster.engine.checkpoint.formats import VLLM_BATCHES, is_hybrid
+from cluster.engine.checkpoint.formats import VLLM_BATCHES, get_text_model, needs_vllm_to_batch
 from cluster.engine.device import compute_dtype as compute_dtype
 from cluster.engine.device import resolve_device as resolve_device
 from cluster.engine.fp8 import quantize, require_fp8_matmul
@@ -43,7 +43,14 @@ from cluster.engine.model.rope_scaling import reset_dynamic_scaling
 from cluster.engine.packing import Batch
 from cluster.engine.padding import pad_rows, round_up_to_bucket, split_matmuls
 from cluster.engine.progress import heartbeat
-from cluster.engine.transformers_attention import replace_sdpa_if_capped
+from cluster.engine.recurrence import ScanName
+from cluster.engine.recurrence.layers import (
+    SCANS,
+    add_scan,
+    list_recurrent_layers,
+    route_to_attention,
+)
+from cluster.engine.transformers_attention import replace_sdpa_if_capped, set_attention
 from cluster.engine.weight_storage import UpcastEmbedding, defer_upcast, upcast
 from cluster.errors import ConfigError, ModelRefused
 from cluster.types import ForwardPath, Numerics, TokenIds
@@ -74,6 +81,9 @@ class PackedRewardModel(nn.Module):
         max_unpadded_rows: Without bucket sizes, the most tokens that a row-wise step of the fused
             layers processes at once, or 0 for all. Otherwise that is the largest bucket size.
         graphs: The captured CUDA graphs, by bucket size.
+        recurrent_layers: The model's Gated DeltaNet layers.
+        scan: The scan that runs those layers on packed batches. Without one, they cannot be packed.
+        lacks_memory_to_scan: Whether packing those layers exceeds the memory limit.
         transformers_attention: The attention implementation of the Transformers forward pass.
         not_packed: Why the model fell back to the Transformers forward pass, or "".
         fallbacks: A message for each faster option that is not used, with the reason.
@@ -109,6 +119,9 @@ class PackedRewardModel(nn.Module):
         self.fused_layers: LlamaLayers | None = None
         self.max_unpadded_rows = 0
         self.graphs: Mapping[int, ForwardGraph] = {}
+        self.recurrent_layers = list_recurrent_layers(module)
+        self.scan: ScanName | None = None
+        self.lacks_memory_to_scan = False
         self.transformers_attention = _find_transformers_attention(module)
         self.not_packed = ""
         self.shares_prefixes = numerics != "reference"
@@ -120,9 +133,7 @@ class PackedRewardModel(nn.Module):
         self.rank_failures: Sequence[str] = ()
         self.trailing_pad_ids = np.zeros(0, np.int32)
         is_reference = numerics == "reference"
-        module.set_attn_implementation(
-            self.transformers_attention if is_reference else IMPLEMENTATION
-        )
+        set_attention(module, self.transformers_attention if is_reference else IMPLEMENTATION)
 
     def _check_head(self, module: Any) -> None:
         if not isinstance(getattr(module, "score", None), nn.Linear | RewardHead):
@@ -171,8 +182,10 @@ class PackedRewardModel(nn.Module):
             ModelRefused: The adapter does not match this model.
         """
         module = load_adapter_on_shared_base(self.module, config, base)
-        module.set_attn_implementation(self.transformers_attention)
-        return self.from_loaded_module(module, config)
+        set_attention(module, self.transformers_attention)
+        adapted = self.from_loaded_module(module, config)
+        adapted.lacks_memory_to_scan = self.lacks_memory_to_scan
+        return adapted
 
     @classmethod
     def from_loaded_module(cls, module: Any, config: EngineConfig) -> PackedRewardModel:
@@ -195,11 +208,12 @@ class PackedRewardModel(nn.Module):
         self.numerics = "reference"
         self.row_sizes = ()
         self.fused_layers = None
+        self.scan = None
         self.graphs = {}
         self.shares_prefixes = False
-        self.module.set_attn_implementation(self.transformers_attention)
+        set_attention(self.module, self.transformers_attention)
         if reason:
-            suits_vllm = is_hybrid(self.module.config) and self.custom_head is None
+            suits_vllm = needs_vllm_to_batch(self.module.config) and self.custom_head is None
             hint = f". {VLLM_BATCHES}" if suits_vllm else ""
             self.record_fallback(
                 f"Using the Transformers forward pass, one conversation at a time: {reason}{hint}"
@@ -288,6 +302,8 @@ class PackedRewardModel(nn.Module):
         is_training = torch.is_grad_enabled()
         select_backend = load_training_backend if is_training else load_backend
         attend = select_backend(self.attention, device, self._states_dtype)(batch, device)
+        if self.scan:
+            attend = add_scan(attend, SCANS[self.scan](batch, device))
         attend = _add_heartbeat(wrap(attend) if wrap else attend)
         ids_T = upload(batch.input_ids_T.astype(np.int64), device)
         positions_T = upload(batch.position_ids_T.astype(np.int64), device)
@@ -308,12 +324,13 @@ class PackedRewardModel(nn.Module):
         """Run the decoder, and return the hidden states [T, D] of all tokens after its norm."""
         if self.fused_layers is not None and not torch.is_grad_enabled():
             return self.fused_layers.compute_hidden(ids_T, positions_T, attend)
-        output = self.module.base_model(
-            input_ids=ids_T[None],
-            position_ids=positions_T[None],
-            use_cache=False,
-            segments=attend,
-        )
+        with route_to_attention(self.recurrent_layers if self.scan else (), attend):
+            output = self.module.base_model(
+                input_ids=ids_T[None],
+                position_ids=positions_T[None],
+                use_cache=False,
+                segments=attend,
+            )
         hidden_TD: Tensor = output.last_hidden_state[0]
         return hidden_TD
 
@@ -450,7 +467,8 @@ def _add_heartbeat(attend: AttentionFn) -> AttentionFn:
 
 @contextmanager
 def _beat_after_each_layer(module: nn.Module) -> Iterator[None]:
-    layers = next((part for part in module.modules() if isinstance(part, nn.ModuleList)), ())
+    parts = get_text_model(module).modules()
+    layers = next((part for part in parts if isinstance(part, nn.ModuleList)), ())
     with ExitStack() as hooks:
         for layer in layers:
             hooks.enter_context(layer.register_forward_hook(lambda *_: heartbeat.beat()))

@@ -3,8 +3,8 @@
 Each check runs a few "trial" conversations of random token ids with and without the optimization.
 It compares hidden states and not just rewards, whose rounding could hide a fault.
 
-- Packing, fused layers and attention must agree with a float32 computation, and compiled layers
-  with the uncompiled ones, within rounding.
+- Packing, fused layers, attention and scans must agree with a float32 computation, and compiled
+  layers with the uncompiled ones, within rounding.
 - The checks of batch invariance and of CUDA graphs are bitwise, and in `invariant` so is that of
   the prefix cache.
 - Each row and column of a test FP8 matmul is compared with float32.
@@ -24,12 +24,14 @@ from cluster.engine.self_checks.cuda_graphs import (
 from cluster.engine.self_checks.fused_layers import are_fused_layers_accurate
 from cluster.engine.self_checks.packing import (
     check_packing,
+    require_transformers_forward,
     run_trial,
     select_forward_mode,
     stop_packing,
 )
 from cluster.engine.self_checks.prefix_cache import check_prefix_cache
 from cluster.engine.self_checks.reduced_model import count_trial_layers, limit_layers, locate_layers
+from cluster.engine.self_checks.scan import is_scan_accurate
 from cluster.engine.self_checks.trials import (
     MAX_RELATIVE_ERROR,
     MIN_SHARED_TOKENS,
@@ -52,10 +54,12 @@ __all__ = [
     "enable_cuda_graphs",
     "is_attention_accurate",
     "is_batch_invariant",
+    "is_scan_accurate",
     "limit_layers",
     "list_graph_sizes",
     "locate_layers",
     "measure_relative_error",
+    "require_transformers_forward",
     "run_trial",
     "select_forward_mode",
     "stop_packing",

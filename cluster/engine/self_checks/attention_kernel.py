@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from cluster.engine.attention import AttentionFn, LayerAttention, blockwise, load_backend
+from cluster.engine.checkpoint.formats import list_layer_sizes
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.packing import pack
 from cluster.engine.self_checks.trials import (
@@ -36,7 +37,7 @@ def is_attention_accurate(
     config = model.module.config.get_text_config()
     device = model.device
     batch = pack(build_trial_chats(config, max_tokens), model.numerics, MIN_SHARED_TOKENS)
-    size = getattr(config, "head_dim", None) or DEFAULT_HEAD_SIZE
+    size = min(list_layer_sizes(config, "head_dim"), default=DEFAULT_HEAD_SIZE)
     generator = torch.Generator().manual_seed(0)
     query, key, value = (
         torch.randn(batch.n_unique_tokens, n_heads, size, generator=generator)
@@ -59,7 +60,8 @@ def trace_attention(model: PackedRewardModel, max_tokens: int) -> list[tuple[Lay
 
     def record(attend: AttentionFn) -> AttentionFn:
         def run(query: Tensor, key: Tensor, value: Tensor, layer: LayerAttention) -> Tensor:
-            calls.append((layer, query.shape[-1]))
+            if layer.recurrence is None:
+                calls.append((layer, query.shape[-1]))
             return attend(query, key, value, layer)
 
         return run

@@ -23,6 +23,7 @@ from cluster.engine.transformers_attention import (
     EAGER_BLOCKS,
     replace_sdpa_if_capped,
     select_exact_attention,
+    set_attention,
 )
 
 log = logging.getLogger(__name__)
@@ -50,7 +51,7 @@ def select_transformers_attention(module: Any, default: str, max_tokens: int) ->
 
 @torch.inference_mode()
 def _run(module: Any, attention: str, ids_T: Tensor) -> Tensor:
-    module.set_attn_implementation(attention)
+    set_attention(module, attention)
     with disable_input_rounding(module):
         output = module.base_model(input_ids=ids_T.to(module.device).long()[None], use_cache=False)
     hidden_TD: Tensor = output.last_hidden_state[0]

@@ -28,7 +28,7 @@ from cluster.engine.self_checks.trials import (
     measure_relative_error,
     run_transformers_forward,
 )
-from cluster.engine.transformers_attention import select_exact_attention
+from cluster.engine.transformers_attention import select_exact_attention, set_attention
 
 FP8_MARGIN = 1.02
 """The fused kernels' error in quantizing hidden states to FP8 may be this many times torch's."""
@@ -53,7 +53,7 @@ def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = No
         return measure_relative_error(trial.compute_pooled(batch), truth_ND)
 
     exact = select_exact_attention(reduced.config, model.transformers_attention)
-    reduced.set_attn_implementation(exact)
+    set_attention(reduced, exact)
     with disable_input_rounding(reduced):  # FP8's rounding of the inputs would hide a fault.
         truth_ND = run_transformers_forward(reduced, chats).hidden_ND
         attention = "eager" if is_half_only(model) else model.attention

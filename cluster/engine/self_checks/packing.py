@@ -1,7 +1,7 @@
 """Packing self-check: compares packed rewards with the model's Transformers forward pass.
 
 Transformers passes the packed attention to any model, and does not report a layer that ignores it.
-A recurrent layer, or one with custom attention, would read a whole batch as one conversation. So a
+An unknown recurrent layer, or custom attention, would read a whole batch as one conversation. So a
 few short conversations of random ids run both packed, two of them with a shared prompt, and alone
 through Transformers' `eager` attention. The model is packed only if the hidden states and rewards
 agree and every layer called the packed attention. Otherwise Transformers scores one conversation at
@@ -27,11 +27,19 @@ from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.model.rope_scaling import find_rope_switch_length
 from cluster.engine.out_of_memory import is_out_of_memory, run_if_it_fits
 from cluster.engine.packing import pack
+from cluster.engine.recurrence.delta_rules import use_torch_rule
+from cluster.engine.recurrence.layers import list_recurrent_layers
 from cluster.engine.self_checks.default_attention import select_transformers_attention
-from cluster.engine.self_checks.reduced_model import copy_to_float32, count_layers, is_half_only
+from cluster.engine.self_checks.reduced_model import (
+    copy_to_float32,
+    count_running_layers,
+    is_half_only,
+)
 from cluster.engine.self_checks.trials import (
     MAX_RELATIVE_ERROR,
     MIN_SHARED_TOKENS,
+    PROMPT_TOKENS,
+    SCAN_PROMPT_TOKENS,
     ReferenceOutputs,
     build_trial_chats,
     disable_tf32,
@@ -39,7 +47,7 @@ from cluster.engine.self_checks.trials import (
     run_transformers_forward,
     summarize_error,
 )
-from cluster.engine.transformers_attention import select_exact_attention
+from cluster.engine.transformers_attention import select_exact_attention, set_attention
 from cluster.errors import ModelRefused, RewardError
 from cluster.types import Encoding
 
@@ -62,12 +70,19 @@ def select_forward_mode(model: PackedRewardModel, max_tokens: int) -> None:
         ModelRefused: Even the Transformers forward pass fails.
     """
     if model.numerics == "reference":
-        chats = build_trial_chats(model.module.config, max_tokens)
-        if _build_float32_copy(model, chats) is None:
-            _require_outputs(model.module, chats)
+        require_transformers_forward(model, max_tokens)
         stop_packing(model, max_tokens)
     elif reason := check_packing(model, max_tokens):
         stop_packing(model, max_tokens, reason)
+
+
+@disable_tf32()
+def require_transformers_forward(model: PackedRewardModel, max_tokens: int) -> None:
+    """Raise ModelRefused if the model's Transformers forward pass fails."""
+    chats = build_trial_chats(model.module.config, max_tokens)
+    if _build_float32_copy(model, chats) is None:
+        set_attention(model.module, model.transformers_attention)
+        _require_outputs(model.module, chats)
 
 
 def stop_packing(model: PackedRewardModel, max_tokens: int, reason: str = "") -> None:
@@ -95,13 +110,15 @@ def check_packing(model: PackedRewardModel, max_tokens: int) -> str | None:
             f"the model's RoPE scaling depends on the longest chat of a batch beyond {switch} "
             f"tokens; set max_tokens to at most {switch} to allow packing"
         )
-    chats = build_trial_chats(module.config, max_tokens)
+    n_prompt = SCAN_PROMPT_TOKENS if model.scan else PROMPT_TOKENS
+    chats = build_trial_chats(module.config, max_tokens, n_prompt)
     reason = run_if_it_fits(_compare_in_float32, model, chats)
     if reason or (reason is not None and not is_half_only(model)):
         return reason or None
-    module.set_attn_implementation(model.transformers_attention)
-    truth = _require_outputs(module, chats)
-    module.set_attn_implementation(IMPLEMENTATION)
+    set_attention(module, model.transformers_attention)
+    with use_torch_rule(model.recurrent_layers if model.scan else ()):
+        truth = _require_outputs(module, chats)
+    set_attention(module, IMPLEMENTATION)
     return describe_difference(model, truth, chats)
 
 
@@ -158,7 +175,7 @@ def describe_difference(
         if is_out_of_memory(error):
             raise
         return f"the packed forward pass fails: {summarize_error(error)}"
-    n_expected = count_layers(model.module)
+    n_expected = count_running_layers(model.module)
     if len(calls) < n_expected:
         return (
             f"packed attention runs in {len(calls)} of the model's {n_expected} layers, not in all"
@@ -186,8 +203,9 @@ def _build_float32_copy(
     try:
         float32_copy = copy_to_float32(model.module)
         exact = select_exact_attention(float32_copy.config, model.transformers_attention)
-        float32_copy.set_attn_implementation(exact)
-        truth = run_transformers_forward(float32_copy, chats)
+        set_attention(float32_copy, exact)
+        with use_torch_rule(list_recurrent_layers(float32_copy)):
+            truth = run_transformers_forward(float32_copy, chats)
         attention = "eager" if is_half_only(model) else model.attention
         trial = PackedRewardModel(float32_copy, model.numerics, attention=attention)
     except ModelRefused:
@@ -200,6 +218,7 @@ def _build_float32_copy(
             error,
         )
         return None
+    trial.scan = "torch" if model.scan == "fla" else model.scan
     trial.row_sizes = TRIAL_BUCKET_SIZES
     return trial, truth
 

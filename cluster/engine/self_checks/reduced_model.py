@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from cluster.engine.checkpoint.formats import get_text_model
 from cluster.engine.model.llama_layers import list_kernel_choices
 from cluster.engine.model.merged_linear import PiecewiseUpcastLinear
 from cluster.engine.model.model import PackedRewardModel
@@ -33,6 +34,14 @@ _LIMITS = {
     "window_size": WINDOW,
     "attn_logit_softcapping": TRIAL_SOFTCAP,
 }
+TOWERS = ("visual", "vision_tower", "audio_tower")
+
+
+class SkippedLayer(nn.Module):
+    """Takes the place of a decoder layer, and returns its input."""
+
+    def forward(self, hidden_states: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        return hidden_states
 
 
 def copy_to_float32(module: Any) -> Any:
@@ -43,7 +52,7 @@ def copy_to_float32(module: Any) -> Any:
     token embeddings, and the matrices of a model that the fused layers support.
     """
     n_first = count_trial_layers(module)
-    with limit_layers(module):
+    with limit_layers(module), _remove_towers(module):
         tables, matrices = _list_shared_layers(module)
         memo: dict[int, Any] = {id(layer.weight): _share(layer.weight.data) for layer in matrices}
         memo |= {id(layer.weight): _share(layer.weight.data[:1].float()) for layer in tables}
@@ -57,7 +66,7 @@ def copy_to_float32(module: Any) -> Any:
     upcast(float32_copy)
     float32_copy.eval().requires_grad_(False)
     text = float32_copy.config.get_text_config()
-    if n_first < count_layers(module):
+    if n_first < count_layers(module) and not _needs_all_positions(module):
         text.num_hidden_layers = n_first
     for part in (text, *float32_copy.modules()):
         for name, limit in _LIMITS.items():
@@ -78,10 +87,27 @@ def _list_shared_layers(module: Any) -> tuple[list[Any], list[Any]]:
         return [part for part in found if part.weight.is_cuda and part.weight.itemsize == 2]
 
     body = module.base_model
+    # Gemma 4's table of per-layer inputs can be larger than all its layers.
+    per_layer = getattr(get_text_model(module), "embed_tokens_per_layer", None)
+    tables = [per_layer] if per_layer is not None and per_layer.weight.itemsize == 2 else []
     if not next(body.parameters()).is_cuda:
-        return [], []
+        return tables, []
     matrices = select(body, nn.Linear) if list_kernel_choices(module) else []
-    return select(body.get_input_embeddings(), nn.Embedding), matrices
+    return tables + select(body.get_input_embeddings(), nn.Embedding), matrices
+
+
+@contextmanager
+def _remove_towers(module: Any) -> Iterator[None]:
+    """Temporarily remove the encoders of images and audio, which chats of text never run."""
+    body = module.base_model
+    towers = {name: part for name, part in body.named_children() if name in TOWERS}
+    try:
+        for name in towers:
+            setattr(body, name, None)
+        yield
+    finally:
+        for name, tower in towers.items():
+            setattr(body, name, tower)
 
 
 def _load_rows(table: Tensor, layer: nn.Embedding, args: tuple[Tensor]) -> tuple[Tensor]:
@@ -121,19 +147,31 @@ def count_layers(module: Any) -> int:
     return int(module.config.get_text_config().num_hidden_layers)
 
 
+def count_running_layers(module: Any) -> int:
+    """Return the number of layers in the model's config, less those that are skipped."""
+    return count_layers(module) - sum(isinstance(part, SkippedLayer) for part in module.modules())
+
+
 @contextmanager
 def limit_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
     """Temporarily remove all but the first `n_first` layers of `module`, as a context manager.
 
-    By default, it keeps as many layers as the self-checks need; see `count_trial_layers`.
+    By default, it keeps as many layers as the self-checks need; see `count_trial_layers`. If
+    layers must keep their positions, it skips all but the first of each kind instead.
     """
     location = locate_layers(module)
+    is_skipping = n_first is None and _needs_all_positions(module) and _is_large(module)
     n_first = count_trial_layers(module) if n_first is None else n_first
-    if location is None or n_first == count_layers(module):
+    if location is None or (n_first == count_layers(module) and not is_skipping):
         yield
         return
     layers = getattr(*location)
-    setattr(*location, layers[:n_first])
+    if is_skipping:
+        firsts = _find_first_of_each_kind(module, layers)
+        kept = (layer if i in firsts else SkippedLayer() for i, layer in enumerate(layers))
+        setattr(*location, nn.ModuleList(kept))
+    else:
+        setattr(*location, layers[:n_first])
     try:
         yield
     finally:
@@ -147,20 +185,39 @@ def count_trial_layers(module: Any) -> int:
     """
     n = count_layers(module)
     location = locate_layers(module)
-    if location is None or sum(p.numel() for p in module.parameters()) <= MAX_UNREDUCED_PARAMETERS:
+    if location is None or not _is_large(module):
         return n
-    types = getattr(module.config.get_text_config(), "layer_types", None) or [""] * n
-    kinds = [
-        (types[i], tuple(type(part).__name__ for part in layer.modules()))
-        for i, layer in enumerate(getattr(*location))
-    ]
-    return min(n, max(2, *(kinds.index(kind) + 1 for kind in kinds)))
+    last = max(_find_first_of_each_kind(module, getattr(*location)))
+    return min(n, max(2, last + 1))
+
+
+def _is_large(module: Any) -> bool:
+    n_parameters: int = sum(p.numel() for p in module.parameters())
+    return n_parameters > MAX_UNREDUCED_PARAMETERS
+
+
+def _needs_all_positions(module: Any) -> bool:
+    """Return whether layers have sizes or inputs of their own, or reuse earlier layers' keys."""
+    text = module.config.get_text_config()
+    names = "is_heterogeneous", "hidden_size_per_layer_input", "num_kv_shared_layers"
+    return any(getattr(text, name, None) for name in names)
+
+
+def _find_first_of_each_kind(module: Any, layers: nn.ModuleList) -> set[int]:
+    types = getattr(module.config.get_text_config(), "layer_types", None) or [""] * len(layers)
+    kinds = [(types[i], *map(_describe_part, layer.modules())) for i, layer in enumerate(layers)]
+    return {kinds.index(kind) for kind in kinds}
+
+
+def _describe_part(part: nn.Module) -> tuple[str, bool]:
+    """Return the class of `part`, and whether it stores its keys for later layers."""
+    return type(part).__name__, getattr(part, "store_full_length_kv", False)
 
 
 def locate_layers(module: Any) -> tuple[nn.Module, str] | None:
     """Return the parent module and the attribute name of the list of decoder layers."""
     n = count_layers(module)
-    for parent in module.modules():
+    for parent in get_text_model(module).modules():
         for name, child in parent.named_children():
             if isinstance(child, nn.ModuleList) and len(child) == n:
                 return parent, name

@@ -30,6 +30,8 @@ MAX_RELATIVE_ERROR = {
 state's norm. For a reward, the limit is this fraction of the hidden state's norm times the norm of
 the head's weights."""
 PROMPT_TOKENS = 24
+SCAN_PROMPT_TOKENS = 150
+"""The length of the shared prompt for a model with recurrent layers: over two chunks of a scan."""
 RESPONSE_TOKENS = (9, 14)
 """The lengths in tokens of the responses in the two test conversations that share a prompt."""
 UNRELATED_TOKENS = (11, 40)
@@ -66,16 +68,18 @@ def disable_cudnn_attention() -> Iterator[None]:
         backend.enable_cudnn_sdp(before)
 
 
-def build_trial_chats(config: Any, max_tokens: int) -> list[Encoding]:
+def build_trial_chats(
+    config: Any, max_tokens: int, n_prompt: int = PROMPT_TOKENS
+) -> list[Encoding]:
     """Return four test conversations of random token ids, two of which share a prompt.
 
     The pad id never occurs in them.
     """
     text = config.get_text_config()
     rng = np.random.default_rng(0)
-    ids = rng.integers(0, text.vocab_size, 128, dtype=np.int32)
+    ids = rng.integers(0, text.vocab_size, 128 + n_prompt - PROMPT_TOKENS, dtype=np.int32)
     ids = ids[ids != getattr(text, "pad_token_id", None)]
-    prompt, rest = np.split(ids, [PROMPT_TOKENS])
+    prompt, rest = np.split(ids, [n_prompt])
     parts = np.split(rest, np.cumsum([*RESPONSE_TOKENS, *UNRELATED_TOKENS]))
     prompt = prompt[: max(1, max_tokens - max(RESPONSE_TOKENS))]
     shared = [np.concatenate([prompt, response]) for response in parts[:2]]
