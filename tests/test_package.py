@@ -25,6 +25,7 @@ FOR_USERS = EXTRAS.keys() - {"dev", "docs"}
 SOURCES = [path.read_text() for path in (ROOT / "cluster").rglob("*.py")]
 UNSEEN = {
     "compressed-tensors",
+    "fla-core",
     "flash-attn-4",
     "nvidia-cutlass-dsl",
     "tensorboard",
@@ -33,7 +34,7 @@ UNSEEN = {
     "opentelemetry-exporter-prometheus",
 }
 """Imported by accelerate for trackers, by transformers for chat templates and quantized
-checkpoints, by torch for attention, and by Ray for metrics."""
+checkpoints, by torch for attention, by name for scans, and by Ray for metrics."""
 ELSEWHERE = {"vllm", "httpx2", "triton", "verl", "hydra", "transfer_queue", "tensordict"}
 """vllm is imported only by the interpreter that `bench engine --vllm PYTHON` names.
 httpx2 is used if a trainer's environment has it instead of httpx.

@@ -28,7 +28,17 @@ BEGIN = "<!-- matrix: begin -->\n"
 END = "<!-- matrix: end -->\n"
 sys.path.insert(0, str(ROOT / "tests"))
 
-from support.architectures import REACHES_CAP, SMALL, proven_engines, save_random  # noqa: E402
+from support.architectures import (  # noqa: E402
+    DELTA_NET,
+    GEMMA4_EXPERTS,
+    GEMMA4_KEYS_AS_VALUES,
+    GEMMA4_SHARED_KEYS,
+    GEMMA4_TOWERS,
+    REACHES_CAP,
+    SMALL,
+    proven_engines,
+    save_random,
+)
 
 from cluster.errors import ModelRefused  # noqa: E402
 from cluster.lab.bench.machine import describe_machine  # noqa: E402
@@ -56,7 +66,8 @@ EXCEPTIONS = {
 """The page's wording for the variants whose result differs from that of their family."""
 Variant = tuple[str, dict[str, Any]]
 """A Transformers config class and its arguments in addition to SMALL. Windows, RoPE scaling and
-soft caps are set low enough for the test chats to exceed them."""
+soft caps are set low enough for the test chats to exceed them. A variant has one layer of each kind
+that the published configs have, which Transformers' defaults for two layers often omit."""
 
 
 def variant_of(config: str, *shared: dict[str, Any], **own: Any) -> Variant:
@@ -87,16 +98,7 @@ DEEPSEEK = {
     "first_k_dense_replace": 1,
 }
 GPT_OSS = {**HEAD, **WINDOW, "num_local_experts": 4, "num_experts_per_tok": 2}
-LINEAR = {
-    **HEAD,
-    **EXPERTS,
-    "linear_key_head_dim": 8,
-    "linear_value_head_dim": 8,
-    "linear_num_key_heads": 2,
-    "linear_num_value_heads": 4,
-    "shared_expert_intermediate_size": 16,
-    "layer_types": ["linear_attention", "full_attention"],
-}
+LINEAR = {**DELTA_NET, **EXPERTS, "shared_expert_intermediate_size": 16}
 JAMBA = {
     "num_experts": 2,
     "attn_layer_period": 2,
@@ -212,8 +214,11 @@ RECURRENT: dict[str, Variant] = {
         layer_types=["linear_attention", "full_attention"],
         block_size=16,
     ),
-    "qwen3_5_text": variant_of("Qwen3_5TextConfig", LINEAR),
-    "qwen3_5_with_vision": variant_of("Qwen3_5Config", text_config=LINEAR, vision_config=VISION),
+    "qwen3_5_text": variant_of("Qwen3_5TextConfig", DELTA_NET),
+    "qwen3_5_moe_text": variant_of("Qwen3_5MoeTextConfig", LINEAR),
+    "qwen3_5_with_vision": variant_of(
+        "Qwen3_5Config", text_config=DELTA_NET, vision_config={**VISION, "depth": 2}
+    ),
     "qwen3_next": variant_of("Qwen3NextConfig", LINEAR),
     "zamba": variant_of(
         "ZambaConfig",
@@ -269,20 +274,29 @@ FEW_EXPERTS = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediat
 WITHOUT_CLASSIFIER: dict[str, Variant] = {
     "apertus": variant_of("ApertusConfig"),
     "cohere": variant_of("CohereConfig"),
-    "cohere2": variant_of("Cohere2Config"),
+    "cohere2": variant_of("Cohere2Config", ALTERNATING, WINDOW),
     "deepseek_v32": variant_of("DeepseekV32Config", DEEPSEEK),
     "ernie4_5": variant_of("Ernie4_5Config", HEAD),
-    "exaone_moe": variant_of("ExaoneMoeConfig", HEAD),
-    "gemma4_text": variant_of(
-        "Gemma4TextConfig", HEAD, global_head_dim=8, hidden_size_per_layer_input=0
+    "exaone_moe": variant_of(
+        "ExaoneMoeConfig", HEAD, ALTERNATING, WINDOW, EXPERTS, first_k_dense_replace=1
     ),
+    "gemma4_text": variant_of("Gemma4TextConfig", GEMMA4_KEYS_AS_VALUES),
+    "gemma4_shared_keys": variant_of("Gemma4TextConfig", GEMMA4_SHARED_KEYS),
+    "gemma4_experts": variant_of("Gemma4TextConfig", GEMMA4_EXPERTS),
+    "gemma4_with_towers": variant_of("Gemma4Config", GEMMA4_TOWERS, text_config=GEMMA4_SHARED_KEYS),
     "glm4_moe": variant_of("Glm4MoeConfig", HEAD, FEW_EXPERTS, first_k_dense_replace=1),
     "granite": variant_of("GraniteConfig"),
     "granitemoe": variant_of("GraniteMoeConfig", num_local_experts=4, num_experts_per_tok=2),
     "internlm3": variant_of("InternLM3Config", HEAD),
     "lfm2": variant_of("Lfm2Config", layer_types=["conv", "full_attention"]),
     "llama4_text": variant_of(
-        "Llama4TextConfig", HEAD, intermediate_size_mlp=64, num_local_experts=2
+        "Llama4TextConfig",
+        HEAD,
+        intermediate_size_mlp=64,
+        num_local_experts=2,
+        interleave_moe_layer_step=2,
+        no_rope_layers=[1, 0],
+        attention_chunk_size=32,
     ),
     "minimax_m2": variant_of("MiniMaxM2Config", HEAD, num_local_experts=4, num_experts_per_tok=2),
     "olmoe": variant_of("OlmoeConfig", EXPERTS),

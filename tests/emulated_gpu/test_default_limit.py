@@ -6,8 +6,11 @@ from dataclasses import replace
 import pytest
 import torch
 from support.emulated_gpu.full_size import (
+    GEMMA4_26B,
+    GEMMA4_E4B,
     GIB,
     QWEN3_06B,
+    QWEN35_9B,
     get_variable,
     list_fallbacks,
     save_sparse_checkpoint,
@@ -85,6 +88,10 @@ CASES = {
     "eager": ({}, SMALL | {"attention": "eager", "max_tokens": 32_768}),
     "Gemma 2": ({"model_type": "gemma2"}, SMALL | {"max_tokens": 8192}),
     "Mixtral": ({"model_type": "mixtral", "num_local_experts": 2}, {}),
+    "Qwen3.5": (QWEN35_9B | {"num_hidden_layers": 4}, {}),
+    "Qwen3.5, reference": (QWEN35_9B | {"num_hidden_layers": 4}, {"numerics": "reference"}),
+    "Gemma 4 E4B": (GEMMA4_E4B | {"num_hidden_layers": 12, "num_kv_shared_layers": 6}, {}),
+    "Gemma 4 26B": (GEMMA4_26B | {"num_hidden_layers": 6}, {"numerics": "fast"}),
 }
 
 
@@ -95,7 +102,16 @@ def test_a_model_loads_under_its_default_limit(tmp_path, case):
     config = configure(tmp_path, shapes | {"num_hidden_layers": n_layers}, settings)
     engine = Engine.load(config)
     rewards(engine, unrelated(engine.info.max_tokens))
+    assert engine.info.not_packed == ""
     assert get_variable("peak_bytes").value / GIB <= config.max_memory_gib
+
+
+def test_a_hybrid_whose_batches_exceed_the_limit_scores_one_chat_at_a_time(tmp_path):
+    config = configure(tmp_path, QWEN35_9B | {"num_hidden_layers": 4}, {"max_tokens": 512})
+    engine = Engine.load(replace(config, max_memory_gib=9, token_budget=131_072))
+    assert engine.info.forward == "own"
+    assert "max_memory_gib" in engine.info.not_packed
+    rewards(engine, unrelated(512, 512))
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.architectures import DELTA_NET, save_random
 from support.checkpoints import changed, save_adapter
 from support.emulated_gpu.full_size import list_fallbacks
 from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unrelated
@@ -43,6 +44,17 @@ def test_cache_hits_cascades_and_pieces_change_no_reward(random_checkpoint, monk
     assert list_fallbacks(engine.info) == []
     misses = rewards(engine, CHATS)
     assert misses == expected(random_checkpoint)
+    assert alone(engine, CHATS) == misses
+    assert engine.prompt_stats.hits == len(CHATS)
+
+
+@pytest.mark.parametrize("graph_rows", [0, 512])
+def test_a_hybrid_has_the_same_rewards_with_cache_hits_and_graphs(tmp_path, graph_rows):
+    save_random(tmp_path, "Qwen3_5TextConfig", DELTA_NET)
+    engine = load_engine(tmp_path, **SETTINGS, cuda_graph_rows=graph_rows)
+    assert list_fallbacks(engine.info) == []
+    misses = rewards(engine, CHATS)
+    assert misses == expected(tmp_path)
     assert alone(engine, CHATS) == misses
     assert engine.prompt_stats.hits == len(CHATS)
 

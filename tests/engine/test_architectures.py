@@ -24,7 +24,8 @@ SLOW_VARIANTS = [
     "deepseek_v3",
     "jetmoe",
 ]
-SLOW_VARIANTS += ["granite", "falcon", "gpt_neo_local", "gptj", "nemotron"]
+SLOW_VARIANTS += ["gemma4_experts", "gemma4_with_towers", "qwen3_5_with_vision", "qwen3_5_moe_text"]
+SLOW_VARIANTS += ["phimoe", "granite", "falcon", "gpt_neo_local", "gptj", "nemotron"]
 
 
 @pytest.mark.thorough

@@ -4,7 +4,12 @@ import numpy as np
 import torch
 import transformers
 from support.scoring import alone, forwards, load_engine, rewards
-from transformers import AutoModelForSequenceClassification, AutoTokenizer
+from transformers import (
+    AutoModelForCausalLM,
+    AutoModelForImageTextToText,
+    AutoModelForSequenceClassification,
+    AutoTokenizer,
+)
 
 from cluster import Encoding
 from cluster.engine.checkpoint import locate
@@ -19,12 +24,49 @@ SMALL = {
     "max_position_embeddings": 256,
     "initializer_range": 0.1,
 }
+DELTA_NET = {
+    "head_dim": 32,
+    "linear_key_head_dim": 32,
+    "linear_value_head_dim": 64,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4,
+    "layer_types": ["linear_attention", "full_attention"],
+}
+GEMMA4 = {
+    "head_dim": 16,
+    "global_head_dim": 32,
+    "sliding_window": 32,
+    "final_logit_softcapping": 30.0,
+    "hidden_size_per_layer_input": 0,
+    "layer_types": ["sliding_attention", "full_attention"],
+}
+GEMMA4_SHARED_KEYS = GEMMA4 | {
+    "num_hidden_layers": 8,
+    "layer_types": 4 * GEMMA4["layer_types"],
+    "num_kv_shared_layers": 2,
+    "use_double_wide_mlp": True,
+    "hidden_size_per_layer_input": 16,
+    "vocab_size_per_layer_input": 4200,
+}
+"""What differs between the layers of Gemma 4 E2B and E4B."""
+GEMMA4_KEYS_AS_VALUES = GEMMA4 | {"attention_k_eq_v": True, "num_global_key_value_heads": 1}
+"""What differs between the layers of Gemma 4 31B."""
+GEMMA4_EXPERTS = GEMMA4_KEYS_AS_VALUES | {
+    "enable_moe_block": True,
+    "num_experts": 4,
+    "top_k_experts": 2,
+    "moe_intermediate_size": 16,
+}
+GEMMA4_TOWERS = {
+    "vision_config": SMALL | {"head_dim": 8, "position_embedding_size": 16},
+    "audio_config": {"hidden_size": 32, "num_hidden_layers": 1, "output_proj_dims": 32},
+}
 REACHES_CAP = {"query_pre_attn_scalar": 1, "initializer_range": 0.5}
 """Gives Gemma's attention scores a deviation of about 20, so that they reach the published cap."""
 
 
-def save_random(folder, name, extra):
-    """Save a random float32 checkpoint for the Transformers config class `name`."""
+def save_random(folder, name, extra, is_judge=False):
+    """Save a random float32 classifier, or language model, for the config class `name`."""
     tokenizer = AutoTokenizer.from_pretrained(locate("tiny"))
     # AutoTokenizer adds tokens for some model types (Qwen2, GPT-2), so the vocabulary is larger.
     fields = SMALL | {"vocab_size": len(tokenizer) + 16, "pad_token_id": tokenizer.pad_token_id}
@@ -33,10 +75,27 @@ def save_random(folder, name, extra):
     config = getattr(transformers, name)(**{**fields, "num_labels": 1, **extra})
     register_classifier(config)
     torch.manual_seed(0)
-    model = AutoModelForSequenceClassification.from_config(config, dtype=torch.float32)
-    model.save_pretrained(folder)
+    loader = AutoModelForSequenceClassification
+    if is_judge:
+        loader = AutoModelForImageTextToText if "text_config" in extra else AutoModelForCausalLM
+    model = loader.from_config(config, dtype=torch.float32)
+    adjust_initial_weights(model).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return folder
+
+
+@torch.no_grad()
+def adjust_initial_weights(model):
+    """Replace the initial weights that would hide a fault, or amplify rounding."""
+    for part in model.modules():
+        if type(part).__name__.endswith("GatedDeltaNet"):  # Most heads would forget at once.
+            part.A_log.uniform_(-0.3, 0.3)
+            part.dt_bias.copy_(torch.linspace(-7, -1, len(part.dt_bias)))
+            part.conv1d.weight.normal_(0, 0.5)
+            part.norm.weight.normal_(1, 0.2)
+        elif type(part).__name__ == "Gemma4TextAttention":  # It does not scale its scores.
+            part.q_norm.weight.fill_(part.head_dim**-0.5)
+    return model
 
 
 def chats(longest):

@@ -30,6 +30,8 @@ LAUNCHES(cublasSgemmEx)
 LAUNCHES(cublasSgemmStridedBatched)
 LAUNCHES(cublasSgemv_v2)
 LAUNCHES(cublasLtMatmul)
+LAUNCHES(cublasStrsmBatched)
+LAUNCHES(cublasStrsm_v2)
 
 int cublasLtMatmulAlgoGetHeuristic(void *handle, void *operation, void *a, void *b, void *c,
                                    void *d, void *preference, int n_wanted, void *results,

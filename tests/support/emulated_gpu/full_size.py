@@ -10,6 +10,7 @@ import transformers
 
 from cluster.engine.checkpoint import locate
 from cluster.engine.host_memory import release_cuda_cache
+from cluster.engine.loading.load_checks import register_classifier
 
 GIB = 2**30
 LLAMA_8B = {
@@ -33,11 +34,51 @@ QWEN3_06B = {
     "num_attention_heads": 16,
     "head_dim": 128,
 }
+QWEN35_9B = {
+    "model_type": "qwen3_5_text",
+    "vocab_size": 248_320,
+    "intermediate_size": 12_288,
+    "num_attention_heads": 16,
+    "num_key_value_heads": 4,
+    "head_dim": 256,
+    "linear_num_key_heads": 16,
+    "linear_num_value_heads": 32,
+}
+GEMMA4_E4B = {
+    "model_type": "gemma4_text",
+    "vocab_size": 262_144,
+    "hidden_size": 2560,
+    "intermediate_size": 10_240,
+    "num_hidden_layers": 42,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 2,
+    "head_dim": 256,
+    "global_head_dim": 512,
+    "sliding_window": 512,
+    "hidden_size_per_layer_input": 256,
+    "num_kv_shared_layers": 18,
+}
+GEMMA4_26B = GEMMA4_E4B | {
+    "hidden_size": 2816,
+    "intermediate_size": 2112,
+    "num_attention_heads": 16,
+    "num_key_value_heads": 8,
+    "num_global_key_value_heads": 2,
+    "attention_k_eq_v": True,
+    "sliding_window": 1024,
+    "hidden_size_per_layer_input": 0,
+    "num_kv_shared_layers": 0,
+    "enable_moe_block": True,
+    "num_experts": 128,
+    "top_k_experts": 8,
+    "moe_intermediate_size": 704,
+}
 
 
 def save_sparse_checkpoint(folder, model_type="llama", **changes):
     """Save a bfloat16 reward model whose weights are a sparse file of zeros; return its path."""
     config = transformers.AutoConfig.for_model(model_type, **LLAMA_8B | changes)
+    register_classifier(config)
     with torch.device("meta"):
         module = transformers.AutoModelForSequenceClassification.from_config(config)
     config.architectures = [type(module).__name__]
@@ -59,7 +100,7 @@ def save_sparse_checkpoint(folder, model_type="llama", **changes):
 
 def list_fallbacks(info):
     """Return a model's fallbacks, without the advice to install newer packages."""
-    advice = "with torch 2.11", "FlashAttention 2 is slow"
+    advice = "with torch 2.11", "FlashAttention 2 is slow", "slow without fla"
     return [line for line in info.fallbacks if not any(text in line for text in advice)]
 
 

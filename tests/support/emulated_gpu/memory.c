@@ -4,7 +4,7 @@
 #include <pthread.h>
 #include <sys/mman.h>
 
-enum { PAGE_BYTES = 2 << 20, CONTEXT_BYTES = 512 << 20, MAX_BLOCKS = 65536, MAX_READ_BYTES = 1 << 20 };
+enum { PAGE_BYTES = 2 << 20, CONTEXT_BYTES = 512 << 20, MAX_BLOCKS = 65536, MAX_READ_BYTES = 4 << 20 };
 
 typedef struct {
   char *start;

@@ -1,0 +1,30 @@
+"""fla is selected, and compiles for the engine's calls without tuning. Its kernels do not run.
+
+`bash ops/emulated-gpu --flash` installs it and runs this file.
+"""
+
+from dataclasses import replace
+
+import pytest
+from support.emulated_gpu.full_size import QWEN35_9B, read_counter, save_sparse_checkpoint
+from support.scoring import group, rewards, unrelated
+
+from cluster import EngineConfig
+from cluster.engine.engine import Engine
+from cluster.engine.footprint import estimate_footprint_gib
+
+
+@pytest.mark.cards("H100")
+@pytest.mark.usefixtures("_unlimited")
+def test_the_extra_makes_the_engine_select_fla(tmp_path, monkeypatch):
+    from triton.runtime import Autotuner
+
+    monkeypatch.setattr(Autotuner, "_bench", lambda *_, **__: pytest.fail("a kernel was tuned"))
+    folder = save_sparse_checkpoint(tmp_path, **QWEN35_9B, num_hidden_layers=4)
+    config = EngineConfig(model=folder, device="cuda")
+    engine = Engine.load(replace(config, max_memory_gib=estimate_footprint_gib(config)))
+    assert "fla scan, prefix sharing" in engine.info.execution_plan, engine.info.fallbacks
+    rewards(engine, unrelated(engine.info.max_tokens))
+    before = read_counter("launches")
+    rewards(engine, [*group(8, 500, 500, seed=1), *group(8, 500, 500, seed=2)])
+    print(f"\nlaunches for two groups: {read_counter('launches') - before}")

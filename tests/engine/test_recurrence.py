@@ -1,0 +1,161 @@
+"""Qwen3.5 and Qwen3-Next compute each distinct token once, and match plain Transformers."""
+
+from dataclasses import replace
+from importlib import import_module
+
+import numpy as np
+import pytest
+import torch
+from peft import LoraConfig, get_peft_model
+from support.architectures import DELTA_NET, plain_rewards, save_random
+from support.blas import skip_if_blas_rounds_by_row_position
+from support.scans import branching_chats, compare_with_torch_scan, run_scan
+from support.scoring import alone, for_mixes, forwards, group, load_engine, rewards
+from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
+
+from cluster.engine import execution_plan, self_checks
+from cluster.engine.kernels.cpu import INSTRUCTION_SETS
+from cluster.engine.model.model import PackedRewardModel
+from cluster.engine.native import has_features
+from cluster.engine.recurrence import chunked, delta_rules, native, pieces
+from cluster.engine.self_checks import reduced_model
+
+LONG = DELTA_NET | {"max_position_embeddings": 1024}
+EXACT = {"dtype": "float32"}
+
+
+@pytest.fixture(scope="module")
+def hybrid(tmp_path_factory):
+    return save_random(tmp_path_factory.mktemp("hybrid"), "Qwen3_5TextConfig", LONG)
+
+
+@pytest.fixture(scope="module", params=["native", "torch"])
+def engine(request, hybrid):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(execution_plan, "list_scan_choices", lambda *_: [request.param])
+        loaded = load_engine(hybrid, **EXACT)
+    if loaded.info.forward == "alone":
+        skip_if_blas_rounds_by_row_position()
+    assert f"{request.param} scan, prefix sharing" in loaded.info.execution_plan
+    return loaded
+
+
+def score_uncached(engine, chats):
+    found = []
+    for chat in chats:
+        engine.prefix_cache.clear()
+        found += rewards(engine, [chat])
+    return found
+
+
+def test_branches_at_any_position_match_transformers_with_the_same_bits_alone(engine, hybrid):
+    chats = branching_chats()
+    expected = score_uncached(engine, chats)
+    assert expected == pytest.approx(plain_rewards(hybrid, chats), abs=2e-5)
+    engine.prefix_cache.clear()
+    assert rewards(engine, chats) == expected
+    engine.prefix_cache.clear()
+    rewards(engine, chats[::2])
+    assert rewards(engine, chats) == expected
+    assert alone(engine, chats) == expected
+
+
+@for_mixes(10)
+def test_a_mix_has_the_same_bits_in_any_state_of_the_cache(engine, mix):
+    expected = score_uncached(engine, mix)
+    assert rewards(engine, mix) == expected
+    assert rewards(engine, mix[::-1]) == expected[::-1]
+
+
+def test_a_prompt_is_computed_once_within_a_call_and_across_calls(engine):
+    chats = group(8, prompt=400, response=30)
+    engine.prefix_cache.clear()
+    with forwards(engine) as batches:
+        rewards(engine, chats[:4])
+        rewards(engine, chats[4:])
+    assert [batch.n_unique_tokens for batch in batches] == [400 + 4 * 30, 4 * 30]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("features", list(filter(has_features, INSTRUCTION_SETS)), ids="+".join)
+def test_the_kernel_matches_the_torch_scan_with_each_instruction_set(monkeypatch, features, dtype):
+    monkeypatch.setattr(native, "INSTRUCTION_SETS", [features])
+    assert compare_with_torch_scan("native", dtype) < (1e-5 if dtype is torch.float32 else 2e-2)
+
+
+def test_the_padded_pieces_of_a_gpu_pass_on_their_state(monkeypatch):
+    chats = branching_chats((70, 130))
+    expected = run_scan("torch", torch.float32, chats)
+    monkeypatch.setattr(chunked, "CPU_PIECE_TOKENS", chunked.GPU_PIECE_TOKENS)
+    torch.testing.assert_close(run_scan("torch", torch.float32, chats), expected)
+
+
+def test_the_torch_scan_is_not_the_wrapper_that_prefers_fla():
+    modeling = import_module("transformers.models.qwen3_next.modeling_qwen3_next")
+    assert delta_rules._get_torch_rule(modeling).__code__.co_name == delta_rules.TORCH_RULE
+
+
+def drop_states(monkeypatch):
+    def take(self, piece, original=pieces.States.take):
+        return torch.zeros_like(original(self, piece))
+
+    monkeypatch.setattr(pieces.States, "take", take)
+
+
+@pytest.mark.parametrize("check", ["scan", "packing"])
+def test_a_dropped_state_fails_each_self_check(hybrid, monkeypatch, check):
+    drop_states(monkeypatch)
+    if check == "packing":
+        monkeypatch.setattr(self_checks, "is_scan_accurate", lambda *_: True)
+    engine = load_engine(hybrid, **EXACT)
+    assert engine.info.forward == "own"
+    assert ("no scan" if check == "scan" else "hidden states differ") in engine.info.not_packed
+    chats = group(2, prompt=200)
+    assert rewards(engine, chats) == plain_rewards(hybrid, chats)
+
+
+def test_a_kernel_that_cannot_be_compiled_leaves_the_torch_scan(hybrid, monkeypatch):
+    monkeypatch.setattr(native, "load_library", lambda *_: None)
+    monkeypatch.setitem(native.failures, native.SOURCE, "no compiler")
+    info = load_engine(hybrid, numerics="fast").info
+    assert "torch scan" in info.execution_plan
+    assert any(
+        "native scan is not used" in line and "no compiler" in line for line in info.fallbacks
+    )
+
+
+def test_training_keeps_the_transformers_forward_pass(hybrid):
+    model = PackedRewardModel(AutoModelForSequenceClassification.from_pretrained(hybrid))
+    self_checks.select_forward_mode(model, 256)
+    assert model.forward_path == "own"
+
+
+@pytest.mark.thorough
+def test_an_adapter_on_the_recurrent_layers_matches_peft(hybrid, tmp_path):
+    settings = LoraConfig(task_type="SEQ_CLS", target_modules="all-linear", init_lora_weights=False)
+    torch.manual_seed(0)
+    peft = get_peft_model(AutoModelForSequenceClassification.from_pretrained(hybrid), settings)
+    peft.eval().save_pretrained(tmp_path)
+    engine = load_engine(hybrid, adapters={"a": str(tmp_path)}, numerics="fast", **EXACT)
+    assert "scan, prefix sharing" in engine.adapters["a"].info.execution_plan
+    chats = [replace(chat, adapter="a") for chat in group(3, prompt=200)]
+    expected = [peft(torch.tensor([chat.input_ids.tolist()])).logits.item() for chat in chats]
+    assert rewards(engine, chats) == pytest.approx(expected, abs=1e-4)
+    assert rewards(engine, chats) == pytest.approx(expected, abs=1e-4)
+
+
+@pytest.mark.thorough
+def test_a_large_judge_whose_tower_is_as_deep_as_its_text_is_packed(tmp_path, monkeypatch):
+    monkeypatch.setattr(reduced_model, "MAX_UNREDUCED_PARAMETERS", 0)
+    text = LONG | {"num_hidden_layers": 4, "layer_types": 2 * LONG["layer_types"]}
+    vision = {"depth": 4, "hidden_size": 32, "intermediate_size": 32, "num_heads": 2}
+    fields = {"text_config": text, "vision_config": vision}
+    save_random(tmp_path, "Qwen3_5Config", fields, is_judge=True)
+    engine = load_engine(tmp_path, head="judge", numerics="fast", **EXACT)
+    assert "scan, prefix sharing" in engine.info.execution_plan
+    model = AutoModelForCausalLM.from_pretrained(tmp_path)
+    label = engine.model.custom_head.token_rows.ids["A"]
+    chats = group(3, prompt=200)
+    logits = [model(torch.tensor([chat.input_ids.tolist()])).logits[0, -1] for chat in chats]
+    found = [score.objectives["A"] for score in engine.score(chats)]
+    np.testing.assert_allclose(found, [each[label].item() for each in logits], atol=1e-4)
