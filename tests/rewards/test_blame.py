@@ -75,14 +75,14 @@ endless    recovers  cold   not_ready       no      2      silent
 endless    recovers  warm   not_ready       no      2      silent
 endless    random    cold   not_ready       no      2      silent
 endless    random    warm   not_ready       no      2      silent
-rejection  sample    cold   scoring_failed  yes     2      rejected
-rejection  sample    warm   scoring_failed  yes     2      rejected
-rejection  down      cold   config_error    no      2      all_rejected
-rejection  down      warm   config_error    no      2      all_rejected
-rejection  recovers  cold   scoring_failed  yes     2      rejected
-rejection  recovers  warm   scoring_failed  yes     2      rejected
-rejection  random    cold   config_error    no      2      all_rejected
-rejection  random    warm   config_error    no      2      all_rejected
+rejection  sample    cold   scoring_failed  yes     4      rejected
+rejection  sample    warm   scoring_failed  yes     4      rejected
+rejection  down      cold   config_error    no      6      all_rejected
+rejection  down      warm   config_error    no      6      all_rejected
+rejection  recovers  cold   scoring_failed  yes     4      rejected
+rejection  recovers  warm   scoring_failed  yes     4      rejected
+rejection  random    cold   -               no      3      -
+rejection  random    warm   -               no      3      -
 overflow   sample    cold   too_long        yes     1      too_long
 overflow   sample    warm   too_long        yes     2      too_long
 overflow   down      cold   too_long        yes     1      too_long
@@ -179,7 +179,7 @@ async def run_function(failure, backend, state, log):
 
 
 def run_judge(failure, backend, state):
-    n_outage = 1 if failure in ("rejection", "overflow") else 3
+    n_outage = 1 if failure == "overflow" else 3
     calls = None
 
     async def post(request):

@@ -132,6 +132,16 @@ async def test_a_low_grade_is_read_if_ten_is_merely_unlikely(server, vocabularie
     assert [await rate(judge), len(server.asked)] == [pytest.approx(1.6), 2]
 
 
+@pytest.mark.parametrize("status", [400, 404])
+async def test_a_passing_error_does_not_fail_the_check_of_a_label(server, vocabularies, status):
+    replies = {"Grade: 2": 0.6, "Grade: 1": 0.4}
+    judge = make_judge(server, vocabularies["llama3"], replies, labels=GRADES)
+    [reply] = server.replies
+    server.replies = [reply, (status, "Try again.", {}), reply]
+
+    assert await rate(judge) == pytest.approx(1.6)
+
+
 async def test_the_start_of_a_word_is_not_taken_for_an_unlikely_label(server, vocabularies):
     replies = {"Grade: Good": 0.6, "Grade: Atrocious": 0.4}
     labels = {"Good": 1, "Atrocious": 0}

@@ -12,7 +12,8 @@ differences change rewards, and `tests/rewards/test_blame.py` records their deci
 | 502 or 504            | `gateway`        | three               | ten, for 600 s            |
 | no verdict            | `judges`         | `attempts` in all   |                           |
 | unknown finish reason | `judges`         | at least three      | no blame, for 64 verdicts |
-| rejection             | `judges`         | none                |                           |
+| unexplained 400       | `judges`         | `attempts` in all   |                           |
+| other rejection       | `judges`         | none                |                           |
 | endless reply         | `endless`        | three, and probes   | ten, for good             |
 | overflow              | `length_control` | none                |                           |
 

@@ -85,6 +85,7 @@ class JudgeClient:
         count: A metrics callback.
         capacity: Limits the requests in flight. The default stays within `config.concurrency`.
         is_strict: Whether a request ends at its deadline, even if the server answers others.
+        has_answered: Whether the server has already answered another client with these settings.
     """
 
     def __init__(
@@ -94,8 +95,10 @@ class JudgeClient:
         count: RecordUsage,
         capacity: Capacity | None = None,
         is_strict: bool = True,
+        has_answered: bool = False,
     ) -> None:
         self._config = config
+        self._has_answered = has_answered
         self._report_tokens = count
         self._endpoint = JudgeEndpoint(config)
         self.name = str(self._endpoint)
@@ -142,6 +145,9 @@ class JudgeClient:
         `is_repeated` says that an earlier reply to these messages was abandoned. Each try then has
         the whole `timeout_s`, even beyond `deadline`.
 
+        An unexplained 400 is a rejection only after `attempts` tries, because gateways give some
+        to valid requests.
+
         Raises:
             NotReady: The server did not reply in time.
             TooLong: The prompt exceeds the judge's context, or the server truncated it.
@@ -151,6 +157,7 @@ class JudgeClient:
         backoff = FIRST_PAUSE_S
         sent = [*map(_to_openai_message, messages)]
         prompt = "\n".join(message["content"] for message in messages)
+        tries_left = self._config.attempts
         while True:
             deadline = await self._wait_for_turn(deadline)
             request = self._options | {"messages": sent}
@@ -180,12 +187,17 @@ class JudgeClient:
                     self._options.setdefault("max_completion_tokens", request["max_tokens"])
                     continue
                 message = f"{self.name} returned HTTP {status}: {self._quote(body)}"
-                is_throttled = self._is_throttled(status, headers, body)
-                if not is_throttled:
+                may_retry = headers.get("x-should-retry") != "false"
+                if not self._is_passing(status, headers, body):
                     self._raise_known_error(status, body, message, prompt)
+                    if status == 400 and may_retry and tries_left > 1:
+                        # There is no pause, so that a setting that is always rejected fails soon.
+                        tries_left -= 1
+                        deadline += time.monotonic() - ticket.sent_at
+                        continue
                     if not is_retryable(status):
                         return Completion("", False, message, is_rejected=True)
-                if headers.get("x-should-retry") == "false":
+                if not may_retry:
                     raise NotReady(message)
                 self._capacity.note_rejection(ticket)
                 resume_at = time.monotonic() + parse_retry_after(headers)
@@ -317,8 +329,10 @@ class JudgeClient:
                 return HTTPStatus.BAD_GATEWAY, headers, ""
         return status, headers, body
 
-    def _is_throttled(self, status: int, headers: Mapping[str, str], body: str) -> bool:
-        """Return whether a rejection asks to come back later, whatever it says about a quota."""
+    def _is_passing(self, status: int, headers: Mapping[str, str], body: str) -> bool:
+        """Return whether an error is worth a wait, although it may look like one of the account."""
+        if status == 404:  # An earlier reply shows that the address and the model are right.
+            return self._has_answered
         has_delay = "retry-after" in headers or "retry-after-ms" in headers
         if headers.get("x-should-retry") == "false":
             return False
@@ -379,6 +393,7 @@ class JudgeClient:
         if completion.server_fault:
             return completion
         self._timer.note_reply(sent_at, count_generated(usage))
+        self._has_answered = True
         self._no_retries_until = -math.inf
         self._outage = None
         return completion._replace(prompt_tokens=n_tokens)

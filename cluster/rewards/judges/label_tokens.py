@@ -46,7 +46,7 @@ class LabelTokens:
         async with self._lock:
             is_due = time.monotonic() > self._ask_again_at.get(spelling, 0)
             if spelling not in self._is_single and is_due:
-                await self._ask(spelling, self._config.timeout_s)
+                await self._ask(spelling, self._config.timeout_s, has_answered=True)
                 self._ask_again_at[spelling] = time.monotonic() + ASK_AGAIN_S
         if spelling not in self._is_single:
             raise ConfigError(
@@ -57,7 +57,7 @@ class LabelTokens:
         if not self._is_single[spelling]:
             raise make_split_label_error(spelling)
 
-    async def _ask(self, spelling: str, timeout_s: float) -> None:
+    async def _ask(self, spelling: str, timeout_s: float, has_answered: bool = False) -> None:
         label = spelling.lstrip(SPACES)
         shown = label if label == spelling else f"Verdict: {label}"
         request = f"Repeat the next line exactly, and write nothing else.\n{shown}"
@@ -65,7 +65,8 @@ class LabelTokens:
         for name in options.keys() & {"max_tokens", "max_completion_tokens"}:
             options[name] = options[name] and max(options[name], 64)
         # A client of its own has no JSON schema, and its failures do not count as an outage.
-        client = JudgeClient(replace(self._config, options=options), None, self._count)
+        config = replace(self._config, options=options)
+        client = JudgeClient(config, None, self._count, has_answered=has_answered)
         try:
             deadline = time.monotonic() + timeout_s
             reply = await client.complete([{"role": "user", "content": request}], deadline)

@@ -1,0 +1,97 @@
+"""Errors of a judge's provider: those that pass, and those that last for one prompt.
+
+Time is virtual, and no default is scaled.
+"""
+
+import json
+from collections import Counter
+
+import pytest
+from support.simulated_judge import SUBSTITUTE, SimulatedJudge, rejection
+
+UNEXPLAINED = rejection(400, "Provider returned error")
+NOT_FOUND = rejection(404, "No such deployment")
+
+
+class RejectingJudge(SimulatedJudge):
+    """Gives `response` to the first `n_times` requests for each of `numbers`, and counts all."""
+
+    def __init__(self, response, numbers=(0,), n_times=10**6):
+        def reject(_, i):
+            self.sent[i] += 1
+            return response if i in numbers and self.sent[i] <= n_times else None
+
+        super().__init__(reject=reject)
+        self.sent = Counter()
+
+
+def test_occasional_400s_cost_no_reward():
+    def reject_one_percent(server, _):
+        return UNEXPLAINED if server.random.random() < 0.01 else None
+
+    server = SimulatedJudge(reject=reject_one_percent)
+
+    assert server.score(2048) == {}
+    assert server.n_rejected > 10
+
+
+@pytest.mark.parametrize("attempts", [1, 3, 5])
+def test_a_lasting_400_is_tried_attempts_times(attempts):
+    server = RejectingJudge(UNEXPLAINED)
+
+    assert server.score(8, attempts=attempts) == {0: SUBSTITUTE}
+    assert server.sent[0] == attempts
+
+
+def test_a_control_is_also_tried_again():
+    control = -1
+    server = RejectingJudge(UNEXPLAINED, numbers=(0, control), n_times=3)
+    server.sent[control] = 1  # Its third try succeeds.
+
+    assert server.score(1) == {0: SUBSTITUTE}
+
+
+def test_each_try_after_a_slow_400_has_the_whole_timeout():
+    server = SimulatedJudge(takes_s=lambda _: 20, answer=lambda _, i: i == 0 and UNEXPLAINED)
+
+    assert server.score(8, timeout_s=30) == {0: SUBSTITUTE}
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        (400, {}, json.dumps({"error": {"code": "invalid_prompt"}})),
+        rejection(403, "Your input was flagged"),
+        rejection(400, **{"x-should-retry": "false"}),
+    ],
+    ids=["filter", "forbidden", "told not to"],
+)
+def test_a_refused_prompt_is_sent_once(response):
+    server = RejectingJudge(response)
+
+    assert server.score(8) == {0: SUBSTITUTE}
+    assert server.sent[0] == 1
+
+
+@pytest.mark.parametrize("status", [400, 401, 404])
+def test_a_wrong_address_model_or_key_fails_without_a_wait(status):
+    server = SimulatedJudge(reject=lambda *_: rejection(status))
+
+    assert server.score(32) == dict.fromkeys(range(32), "config_error")
+    assert server.elapsed_s < 0.5
+
+
+def test_a_404_after_the_first_verdicts_is_waited_for():
+    server = SimulatedJudge(reject=lambda server, _: 10 < server.now < 14 and NOT_FOUND)
+
+    assert server.score(1024) == {}
+    assert server.n_rejected
+
+
+def test_a_withdrawn_model_is_an_outage_until_the_time_limit():
+    server = SimulatedJudge(reject=lambda server, _: server.now > 7 and NOT_FOUND)
+
+    failures = server.score(256)
+
+    assert set(failures.values()) == {"not_ready"}
+    assert "404" in server.message
