@@ -7,7 +7,7 @@ import json
 from collections import Counter
 
 import pytest
-from support.simulated_judge import SUBSTITUTE, SimulatedJudge, rejection
+from support.simulated_judge import SUBSTITUTE, SimulatedJudge, grade, rejection, reply
 
 UNEXPLAINED = rejection(400, "Provider returned error")
 NOT_FOUND = rejection(404, "No such deployment")
@@ -95,3 +95,62 @@ def test_a_withdrawn_model_is_an_outage_until_the_time_limit():
 
     assert set(failures.values()) == {"not_ready"}
     assert "404" in server.message
+
+
+TOO_LARGE = "Request too large for judge on tokens per min (TPM): Limit 30000, Requested 31000."
+FILTERED = "Upstream error: Input text data may contain inappropriate content."
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        rejection(429, TOO_LARGE),
+        rejection(400, FILTERED),
+        rejection(502, FILTERED),
+        (200, {}, json.dumps({"error": {"message": FILTERED, "code": 502}})),
+    ],
+    ids=["too large", "filtered", "relayed", "relayed in a 200"],
+)
+def test_a_prompt_that_is_too_large_or_filtered_is_rejected_whatever_the_status(response):
+    server = RejectingJudge(response)
+
+    assert server.score(8) == {0: SUBSTITUTE}
+    assert server.sent[0] == 1
+
+
+def test_a_limit_that_every_request_exceeds_blames_no_sample():
+    server = SimulatedJudge(reject=lambda *_: rejection(429, TOO_LARGE))
+
+    assert server.score(8) == dict.fromkeys(range(8), "config_error")
+
+
+def test_a_413_with_those_words_is_still_an_overflow():
+    server = RejectingJudge(rejection(413, TOO_LARGE))
+
+    assert server.score(8) == {0: SUBSTITUTE}
+    assert "too long for the judge" in server.message
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        rejection(429, "Rate limit reached for judge on tokens per min (TPM)"),
+        rejection(502, "Upstream error: Output data may contain inappropriate content."),
+    ],
+    ids=["rate limit", "output filter"],
+)
+def test_an_ordinary_429_or_5xx_never_gives_a_substitute(response):
+    assert RejectingJudge(response).score(8) == {0: "not_ready"}
+
+
+@pytest.mark.parametrize("words", [TOO_LARGE, FILTERED])
+def test_an_error_that_may_quote_the_prompt_is_no_refusal(words):
+    server = RejectingJudge(rejection(503, f"Cannot process {words}"), n_times=1)
+
+    assert server.score(8, prompt=words + " {{ response }}") == {}
+
+
+def test_a_verdict_with_those_words_counts():
+    server = SimulatedJudge(answer=lambda _, i: reply(f"{TOO_LARGE}\nScore: {grade(i)}"))
+
+    assert server.score(8) == {}

@@ -41,6 +41,7 @@ from cluster.rewards.judges.replies import (
     parse_retry_after,
     raise_request_error,
     read_completion,
+    refuses_prompt,
     reports_no_quota,
 )
 from cluster.rewards.judges.reply_timer import ReplyTimer
@@ -187,6 +188,9 @@ class JudgeClient:
                     self._options.setdefault("max_completion_tokens", request["max_tokens"])
                     continue
                 message = f"{self.name} returned HTTP {status}: {self._quote(body)}"
+                if refuses_prompt(body, sent):
+                    self._raise_known_error(status, body, message, prompt)
+                    return Completion("", False, message, is_rejected=True)
                 may_retry = headers.get("x-should-retry") != "false"
                 if not self._is_passing(status, headers, body):
                     self._raise_known_error(status, body, message, prompt)

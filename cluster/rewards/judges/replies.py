@@ -36,6 +36,10 @@ _NO_QUOTA = re.compile(r"insufficient[_ ](quota|balance|credits)|credit balance 
 _CONTENT_FILTERED = re.compile(
     r'"code":\s*"(content_filter|content_policy_violation|invalid_prompt)"'
 )
+_PROMPT_REFUSALS = (
+    re.compile(r"Request too large for"),  # OpenAI's 429 for one request above a limit per minute
+    re.compile(r"Input (\w+ )?data may contain inappropriate"),  # Alibaba's input filter
+)
 _CONTEXT_OVERFLOW = re.compile(
     r"context_length_exceeded|(maximum|model's) (context|model|prompt) length"
     r"|(prompt|input) is too long"
@@ -125,6 +129,14 @@ def may_refuse_limit(status: int) -> bool:
 
 def reports_no_quota(text: str) -> bool:
     return bool(_NO_QUOTA.search(text))
+
+
+def refuses_prompt(body: str, messages: object) -> bool:
+    """Return whether an error will recur for these messages, whatever its status says.
+
+    Words that the messages have too do not count, because an error may quote its request.
+    """
+    return any(form.search(body) and not form.search(str(messages)) for form in _PROMPT_REFUSALS)
 
 
 def asks_for_renamed_limit(body: str) -> bool:
