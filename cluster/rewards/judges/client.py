@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import json
 import math
 import random
 import time
@@ -21,10 +20,9 @@ import aiohttp
 
 from cluster._moved import moved_names
 from cluster.config.judges import JudgeConfig
-from cluster.data.images import add_subtype
-from cluster.data.media import without_media
 from cluster.errors import NotReady, RewardError, TooLong
 from cluster.rewards.capacity import Capacity, Ticket
+from cluster.rewards.judges.bodies import OversizedReply, read_body, to_openai_message
 from cluster.rewards.judges.endpoint import JudgeEndpoint
 from cluster.rewards.judges.quota import QuotaReports
 from cluster.rewards.judges.replies import (
@@ -48,8 +46,6 @@ from cluster.rewards.judges.reply_timer import ReplyTimer
 from cluster.rewards.judges.slots import Slots
 from cluster.types import Message
 
-MAX_BODY_BYTES = 4 * 2**20
-"""The most bytes that are read of a judge server's response body."""
 FIRST_PAUSE_S = 0.5
 """The delay before the first retry of a judge request. It doubles with each retry, up to 16 s."""
 TOP_LOGPROBS = 20
@@ -73,7 +69,8 @@ __getattr__ = moved_names(
     __name__,
     dict.fromkeys(
         ("MAX_PAUSE_S", "MIN_CONTEXT_TOKENS", "TOO_LONG_REMEDY"), "cluster.rewards.judges.replies"
-    ),
+    )
+    | {"MAX_BODY_BYTES": "cluster.rewards.judges.bodies"},
 )
 
 
@@ -156,7 +153,7 @@ class JudgeClient:
             ConfigError: The server rejected the address, key, quota or token limit.
         """
         backoff = FIRST_PAUSE_S
-        sent = [*map(_to_openai_message, messages)]
+        sent = [*map(to_openai_message, messages)]
         prompt = "\n".join(message["content"] for message in messages)
         tries_left = self._config.attempts
         while True:
@@ -170,6 +167,8 @@ class JudgeClient:
                     status, headers, body = await self._post(request)
             except TimeoutError:
                 return self._abandon(ticket, deadline)
+            except OversizedReply as error:
+                return Completion("", False, f"{self.name} sent {error}", is_rejected=True)
             except (aiohttp.ClientError, OSError) as error:
                 self._capacity.note_rejection(ticket)
                 cause = type(error).__name__
@@ -224,7 +223,7 @@ class JudgeClient:
         """
         names = [name for name in ("max_tokens", "max_completion_tokens") if name in self._options]
         limits = dict.fromkeys(names or ["max_tokens"], PROBE_TOKENS)
-        limited = {**limits, "messages": [*map(_to_openai_message, messages)]}
+        limited = {**limits, "messages": [*map(to_openai_message, messages)]}
         status = await self._post_probe(limited, is_final=may_refuse_limit)
         if may_refuse_limit(status):
             # A gateway may refuse on its own. Prompts that differ spread over the replicas behind
@@ -282,7 +281,7 @@ class JudgeClient:
             return  # The next request would spend its time limit in the queue behind the probe.
         request = self._options | {"messages": [{"role": "user", "content": PROBE}]}
         sent_at = time.monotonic()
-        with suppress(aiohttp.ClientError, OSError, RewardError):
+        with suppress(aiohttp.ClientError, OSError, OversizedReply, RewardError):
             status, _, body = await self._post(request)
             if status == 200:
                 self._parse_completion(body, PROBE, sent_at)
@@ -323,6 +322,8 @@ class JudgeClient:
             status, headers, body = await self._post(request)
         except (aiohttp.ClientError, OSError):
             return HTTPStatus.BAD_GATEWAY, {}, ""
+        except OversizedReply:  # It counts as malformed, so that it is not bought again.
+            return HTTPStatus.INTERNAL_SERVER_ERROR, {}, ""
         status = get_effective_status(status, body)
         if status == HTTPStatus.OK:
             completion, usage = read_completion(body, self._quote)
@@ -386,10 +387,8 @@ class JudgeClient:
             proxy=endpoint.proxy,
             allow_redirects=False,
         ) as response:
-            body = bytearray()
-            while chunk := await response.content.read(MAX_BODY_BYTES - len(body)):
-                body += chunk
-            return response.status, response.headers, body.decode(errors="replace")
+            body = await read_body(response, has_logprobs=bool(request.get("logprobs")))
+            return response.status, response.headers, body
 
     def _parse_completion(self, body: str, prompt: str, sent_at: float) -> Completion:
         completion, usage = read_completion(body, self._quote)
@@ -421,24 +420,3 @@ class JudgeClient:
 
     def _quote(self, text: str) -> str:
         return repr(self._endpoint.scrub(text)[:300])
-
-
-def _to_openai_message(message: Message) -> Mapping[str, Any]:
-    """Return `message` with its images as parts, and its calls' arguments as JSON text."""
-    if images := message.get("images"):
-        parts = [{"type": "image_url", "image_url": {"url": add_subtype(uri)}} for uri in images]
-        text = [{"type": "text", "text": message["content"]}] if message["content"] else []
-        return {**without_media(message), "content": [*parts, *text]}
-
-    def convert(call: Mapping[str, Any]) -> dict[str, Any]:
-        arguments = call["function"].get("arguments", {})
-        text = arguments if isinstance(arguments, str) else json.dumps(arguments, default=str)
-        return {
-            "id": "",
-            "type": "function",
-            **call,
-            "function": {**call["function"], "arguments": text},
-        }
-
-    calls = message.get("tool_calls")
-    return {**message, "tool_calls": [*map(convert, calls)]} if calls else message

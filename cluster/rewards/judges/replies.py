@@ -47,6 +47,8 @@ _CONTEXT_OVERFLOW = re.compile(
     r"|maximum allowed (input )?length|range of input length|inputs` (tokens \+|must have less)",
     re.I,
 )
+_ERROR_KEY = re.compile(r'"error"\s*:')
+"""This spares a long reply a second parse if `error` is merely one of its listed tokens."""
 _AT_LEAST_ONE_TOKEN = re.compile(r"\b[A-Za-z]+\b|\d{1,3}|[\u3040-\u9fff]{1,3}")
 
 
@@ -59,8 +61,8 @@ class Completion(NamedTuple):
         excerpt: A description of the reply for error messages.
         logprobs: The reply's tokens with their log-probabilities, if the server sent them.
         prompt_tokens: The length of the prompt, or 0 if the server did not report it.
-        is_rejected: Whether the server refused the request, for a reason that may be either the
-            prompt or the configuration.
+        is_rejected: Whether the server refused the request or sent an oversized reply, for a reason
+            that may be either the prompt or the configuration.
         is_cut_off: Whether the reply reached the token limit.
         is_abandoned: Whether the reply did not end in time, although the server answered others.
         is_unexplained: Whether it ended for a reason that may be either the prompt or the server.
@@ -200,7 +202,7 @@ def get_effective_status(status: int, body: str) -> int:
     Gateways report a failure this way if they have already sent the status line.
     """
     with suppress(ValueError, TypeError, LookupError, RecursionError):
-        if status == 200 and '"error"' in body and (error := json.loads(body)["error"]):
+        if status == 200 and _ERROR_KEY.search(body) and (error := json.loads(body)["error"]):
             code = str(error.get("code")) if isinstance(error, dict) else ""
             if re.fullmatch(r"[45]\d\d", code):
                 return int(code)
