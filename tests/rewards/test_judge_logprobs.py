@@ -149,6 +149,20 @@ async def test_the_start_of_a_word_is_not_taken_for_an_unlikely_label(server, vo
     assert "label 'Atrocious' as one token" in error.message
 
 
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("generated", [("Yes", 0.54), ("No", 0.36), ("Yes", 0.0002)], ids=str)
+async def test_of_two_tokens_with_the_same_text_the_likelier_counts(server, generated, order):
+    def make_entry(text, probability):
+        return {"token": text, "logprob": math.log(probability)}
+
+    listed = [("Yes", 0.54), ("No", 0.36), ("Yes", 0.0002), ("No", 0.0001)][::order]
+    token = make_entry(*generated) | {"top_logprobs": [make_entry(*each) for each in listed]}
+    server.replies = [said(token["token"], logprobs={"content": [token]})]
+    config = JudgeConfig(url=server.url, prompt="{{ response }}", logprobs=True, labels=YES_NO)
+
+    assert await rate(Judge(config)) == pytest.approx(0.54 / (0.54 + 0.36))
+
+
 async def test_a_server_that_is_down_does_not_stop_the_start(server):
     server.replies = [(503, "", {"x-should-retry": "false"})]
     config = JudgeConfig(url=server.url, prompt="{{ response }}", logprobs=True, labels=GRADES)

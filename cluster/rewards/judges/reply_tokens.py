@@ -88,8 +88,13 @@ def _spell(token: Mapping[str, Any]) -> str:
 
 
 def _read_top(token: Mapping[str, Any]) -> dict[str, float]:
-    listed = [*(token.get("top_logprobs") or ()), token]
-    return {each["token"]: float(each["logprob"]) for each in listed if "logprob" in each}
+    """Return the log-probabilities by text. Of tokens with the same text, the likeliest counts."""
+    top: dict[str, float] = {}
+    for each in [*(token.get("top_logprobs") or ()), token]:
+        if "logprob" in each:
+            logprob = float(each["logprob"])
+            top[each["token"]] = max(logprob, top.get(each["token"], -math.inf))
+    return top
 
 
 def _align(
