@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Protocol
 
 from cluster.config.judges import JudgeConfig
@@ -22,6 +21,9 @@ from cluster.rewards.judges.verdict import JudgeCall, Rating, Result
 JUDGE_CHANGED_MESSAGE = "the judge's model changed during the call; retry the call"
 MAX_WINDOWS = 8
 """The windows of prompts in flight per call, unless the judge's concurrency needs more."""
+LAST_VERDICTS_S = 0.25
+"""How long after the deadline a backend may take to return the verdicts that it has by then. It is
+well within the time for which the service's callers keep waiting."""
 
 
 class Backend(Protocol):
@@ -37,7 +39,7 @@ class Backend(Protocol):
         """Raise ConfigError if verdicts cannot be read. A judge that is down is no error."""
 
     async def judge(self, prompts: Sequence[Prompt], call: JudgeCall) -> list[Result]:
-        """Return a verdict or an error for each prompt."""
+        """Return a verdict or an error for each prompt, at the latest at the call's deadline."""
 
 
 class Judge:
@@ -103,9 +105,7 @@ class Judge:
                 results.update(finished)
                 emit(finished)
 
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(call.deadline):
-                await self._run(expansion, call, models, take_finished)
+        await self._run(expansion, call, models, take_finished)
         results |= expansion.stop()
         late = make_late_error(self.last_failure)
         return {i: _with_model(results.get(i, late), models) for unit in units for i in unit}
@@ -121,26 +121,43 @@ class Judge:
         models: set[tuple[str, str, str]],
         take_finished: Callable[[], None],
     ) -> None:
-        """Judge window after window, and add the origin of each verdict to `models`."""
+        """Judge windows until the deadline, and add the origin of each verdict to `models`."""
         running: dict[asyncio.Task[list[Result]], Window] = {}
+
+        def deliver_arrived() -> None:
+            for task in [task for task in running if task.done()]:
+                verdicts = task.result()
+                models.update(v.model for v in verdicts if isinstance(v, Rating) and v.model)
+                expansion.deliver(running.pop(task), verdicts)
+
         try:
-            while running or expansion.has_work:
-                if expansion.has_work and self._has_room(running.values()):
-                    rendered = await asyncio.to_thread(expansion.render_window)
-                    for window in rendered.split() if self._is_external else [rendered]:
-                        if window.prompts:
-                            judging = self._backend.judge(window.prompts, call)
-                            running[asyncio.create_task(judging)] = window
-                else:
-                    await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-                for task in [task for task in running if task.done()]:
-                    verdicts = task.result()
-                    models |= {v.model for v in verdicts if isinstance(v, Rating) and v.model}
-                    expansion.deliver(running.pop(task), verdicts)
-                take_finished()
+            async with asyncio.timeout_at(call.deadline):
+                while running or expansion.has_work:
+                    if expansion.has_work and self._has_room(running.values()):
+                        running |= await self._start_window(expansion, call)
+                    else:
+                        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+                    deliver_arrived()
+                    take_finished()
+        except TimeoutError:
+            expansion.stop()
+            if running:
+                await asyncio.wait(running, timeout=LAST_VERDICTS_S)
+            deliver_arrived()
         finally:
             for task in running:
                 task.cancel()
+
+    async def _start_window(
+        self, expansion: Expansion, call: JudgeCall
+    ) -> dict[asyncio.Task[list[Result]], Window]:
+        rendered = await asyncio.to_thread(expansion.render_window)
+        windows = rendered.split() if self._is_external else [rendered]
+        return {
+            asyncio.create_task(self._backend.judge(window.prompts, call)): window
+            for window in windows
+            if window.prompts
+        }
 
     def _has_room(self, windows: Collection[Window]) -> bool:
         n_prompts = sum(len(window.prompts) for window in windows)

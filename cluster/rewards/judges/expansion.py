@@ -50,7 +50,7 @@ class Expansion:
     """Advances tasks, given each with the positions of its responses.
 
     A task that has failed renders no further prompts. `render_window` may run in another thread,
-    during which only `stop` may be called.
+    during which only `stop` may be called, and after that `deliver`.
     """
 
     def __init__(self, tasks: Iterable[tuple[Task, Sequence[int]]]) -> None:
@@ -82,7 +82,7 @@ class Expansion:
         return window
 
     def deliver(self, window: Window, verdicts: Sequence[Result]) -> None:
-        """Pass a window's verdicts to their tasks."""
+        """Pass a window's verdicts to their tasks. A task ends as soon as it has its last one."""
         delivered = list(zip(window.owners, verdicts, strict=True))
         # An outage comes first, so that a sample's own error does not hide it.
         delivered.sort(key=lambda each: getattr(each[1], "sample_fault", False))
@@ -94,7 +94,9 @@ class Expansion:
             if isinstance(verdict, RewardError) and is_fatal:
                 self._finish(progress, [verdict] * len(progress.positions))
             elif len(progress.verdicts) == len(progress.round.prompts):
-                self._ready.appendleft(progress)
+                self._start_round(progress)
+                if not progress.is_finished:
+                    self._ready.appendleft(progress)
 
     def pop_results(self) -> dict[int, Result]:
         """Remove and return the results of the finished tasks by position."""
@@ -109,8 +111,19 @@ class Expansion:
 
     def _advance(self, progress: _Progress) -> Prompt | None:
         """Return the task's next prompt, or None if it has ended."""
-        if progress.is_finished:
+        if progress.round is None and not progress.is_finished:
+            self._start_round(progress)
+        if progress.round is None:
             return None
+        progress.n_rendered += 1
+        try:
+            return progress.round.prompts[progress.n_rendered - 1]()
+        except RewardError as error:
+            self._finish(progress, [error] * len(progress.positions))
+            return None
+
+    def _start_round(self, progress: _Progress) -> None:
+        """Run a task until it needs verdicts or ends. Only its first step may render prompts."""
         try:
             if progress.round is None:
                 progress.round = next(progress.task)
@@ -119,13 +132,10 @@ class Expansion:
                 progress.round = progress.task.send(verdicts)
                 progress.n_rendered = 0
                 progress.verdicts = {}
-            progress.n_rendered += 1
-            return progress.round.prompts[progress.n_rendered - 1]()
         except StopIteration as end:
             self._finish(progress, end.value)
         except RewardError as error:
             self._finish(progress, [error] * len(progress.positions))
-        return None
 
     def _finish(self, progress: _Progress, results: Sequence[Result]) -> None:
         # One update, so that `stop` sees all of a group or none of it.
