@@ -71,6 +71,38 @@ def test_rejected_probes_do_not_cost_an_endless_reply_its_substitute(response, s
     assert server.score(20) == {0: SUBSTITUTE}
 
 
+LIMIT_NAMES = ["max_tokens", "max_completion_tokens"]
+
+
+@pytest.mark.parametrize("options", [{}, {"max_tokens": 10**6}, {"max_completion_tokens": 10**6}])
+@pytest.mark.parametrize("ignored", LIMIT_NAMES)
+def test_a_probe_ends_an_endless_reply_if_either_name_limits_it(ignored, options):
+    server = GeneratedJudge(Backend(), endless=[0])
+    post = server.post
+    server.post = lambda request: post({k: v for k, v in request.items() if k != ignored})
+
+    assert server.score(20, timeout_s=30, options=options) == {0: SUBSTITUTE}
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+@pytest.mark.parametrize(("refused", "accepted"), [LIMIT_NAMES, LIMIT_NAMES[::-1]])
+def test_a_gateway_that_refuses_one_name_hides_no_frozen_replica(refused, accepted, is_configured):
+    server = GeneratedJudge(Backend())
+    post = server.post
+
+    async def refuse_or_freeze(request):
+        if refused in request:
+            return rejection(422, "Extra inputs are not permitted.")
+        if read_number(request) == 0:
+            await asyncio.Event().wait()
+        return await post(request)
+
+    server.post = refuse_or_freeze
+    options = {accepted: 10**6} if is_configured else {}
+
+    assert server.score(20, timeout_s=30, options=options)[0] != SUBSTITUTE
+
+
 @pytest.mark.parametrize("min_token_limit", [0, 1024])
 @pytest.mark.parametrize("failure", ["reset", 408, 500, 504, 520])
 def test_a_probe_is_repeated_after_a_passing_failure(failure, min_token_limit):

@@ -57,6 +57,8 @@ PROBE = "Reply with OK."
 """The prompt that shows whether a server that has long been silent still works."""
 PROBE_TOKENS = 16
 """The token limit of a probe of a sample's prompt."""
+LIMIT_NAMES = ("max_tokens", "max_completion_tokens")
+"""The names of a token limit. A server may ignore or refuse either."""
 MAX_PROBE_TRIES = 16
 """The pauses between this many tries take three minutes, and so outlast a limit per minute."""
 MAX_BACKOFF_FACTOR = 32
@@ -221,10 +223,18 @@ class JudgeClient:
 
         The reply counts as usage, but not towards reply times or capacity.
         """
-        names = [name for name in ("max_tokens", "max_completion_tokens") if name in self._options]
-        limits = dict.fromkeys(names or ["max_tokens"], PROBE_TOKENS)
-        limited = {**limits, "messages": [*map(to_openai_message, messages)]}
-        status = await self._post_probe(limited, is_final=may_refuse_limit)
+        sent = [*map(to_openai_message, messages)]
+
+        async def post_limited(names: Sequence[str]) -> int:
+            limits = dict.fromkeys(names, PROBE_TOKENS)
+            return await self._post_probe({**limits, "messages": sent}, is_final=may_refuse_limit)
+
+        configured = [name for name in LIMIT_NAMES if name in self._options]
+        status = await post_limited(LIMIT_NAMES)
+        if may_refuse_limit(status):
+            status = await post_limited(configured or ["max_tokens"])
+        if is_refusal(status) and not configured:
+            status = await post_limited(["max_completion_tokens"])
         if may_refuse_limit(status):
             # A gateway may refuse on its own. Prompts that differ spread over the replicas behind
             # it, but can all miss the one to which it routes `messages`.
