@@ -69,7 +69,7 @@ def test_the_verdicts_of_a_hosted_judges_unfinished_window_are_kept():
 def test_a_group_is_all_or_nothing():
     groups = [["a", "b", "c"], ["d", "e", "slow"]]
 
-    assert score(BatchBackend(), groups, compare="all") == [0.5] * 3 + [LATE] * 3
+    assert score(BatchBackend(), groups, compare="all_pairs") == [0.5] * 3 + [LATE] * 3
 
 
 def test_a_backend_that_misses_the_deadline_is_not_waited_for():
