@@ -14,8 +14,9 @@ invariants is a property test:
   prompts aside, at least half of the budget is filled in queue order; the rest may go to later
   requests that share a prefix with the batch or with the replica's prefix cache. A request that
   does not fit keeps its place.
-- An empty queue admits any call. A queue with more than `max_queued_tokens` admits only calls that
-  pass `wait=True` or whose priority puts them first, up to `WAITING_LIMIT_FACTOR` times that limit.
+- An empty queue admits any call. Only calls without `wait=True` count towards `max_queued_tokens`.
+  Beyond it, the queue admits only calls that pass `wait=True` or whose priority puts them first.
+  All calls count towards the hard limit, which is `WAITING_LIMIT_FACTOR` times as high.
 
 A request gains one priority level per `ageing_s` of waiting, so the queue is sorted by arrival time
 minus `priority * ageing_s`. All requests age alike, so a plain heap keeps their order.
@@ -84,6 +85,7 @@ class Entry(Generic[R]):
         groups: The hashes in `anchors` whose prefix is long enough that this request may jump the
             queue to join a batch with the same prefix.
         prompt: The hash of its prompt, if that is long.
+        can_wait: Whether its call passed `wait=True`.
     """
 
     request: R
@@ -94,6 +96,7 @@ class Entry(Generic[R]):
     groups: Sequence[PrefixKey] = ()
     prompt: PrefixKey | None = None
     waiting: bool = True
+    can_wait: bool = False
 
     @property
     def adapter(self) -> str:
@@ -105,6 +108,34 @@ class Entry(Generic[R]):
 
 
 HeapItem = tuple[float, int, Entry[R]]
+
+
+class _TokenCount(Generic[R]):
+    """The tokens of some waiting requests, with shared prefixes counted once."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._block_counts: dict[PrefixKey, int] = {}
+
+    def count_new(self, entries: Sequence[Entry[R]]) -> int:
+        """Return the tokens that `entries` would add."""
+        blocks = {key: n for entry in entries for key, n in entry.blocks.items()}
+        in_blocks = sum(n for key, n in blocks.items() if key not in self._block_counts)
+        return in_blocks + sum(entry.own_tokens for entry in entries)
+
+    def add(self, entry: Entry[R]) -> None:
+        counts = self._block_counts
+        self.total += entry.count_new_tokens(counts)
+        for key in entry.blocks:
+            counts[key] = counts.get(key, 0) + 1
+
+    def remove(self, entry: Entry[R]) -> None:
+        counts = self._block_counts
+        for key in entry.blocks:
+            remaining = counts.pop(key) - 1
+            if remaining:
+                counts[key] = remaining
+        self.total -= entry.count_new_tokens(counts)
 
 
 @dataclass(eq=False, slots=True)
@@ -149,20 +180,19 @@ class Scheduler(Generic[R]):
     """Orders requests and forms batches.
 
     Attributes:
-        queued_tokens: The waiting tokens, with shared prefixes counted once.
         max_group_tokens: `GROUP_BUDGETS` in tokens.
     """
 
     def __init__(
         self, config: SchedulerConfig, token_budget: int, share_prompts: bool = True
     ) -> None:
-        self.queued_tokens = 0
         self.max_group_tokens = GROUP_BUDGETS * token_budget
         self._config = config
         self._budget = token_budget
         self._share_prefixes = share_prompts
         self._entries: dict[int, Entry[R]] = {}
-        self._block_counts: dict[PrefixKey, int] = {}
+        self._tokens: _TokenCount[R] = _TokenCount()
+        self._plain_tokens: _TokenCount[R] = _TokenCount()  # of the calls that cannot wait
         self._groups: dict[PrefixKey, dict[int, Entry[R]]] = {}
         self._queues: dict[str, list[HeapItem[R]]] = {}  # by adapter
         self._deadlines: list[HeapItem[R]] = []
@@ -170,6 +200,11 @@ class Scheduler(Generic[R]):
 
     def __len__(self) -> int:
         return len(self._entries)
+
+    @property
+    def queued_tokens(self) -> int:
+        """The waiting tokens, with shared prefixes counted once."""
+        return self._tokens.total
 
     def add(
         self,
@@ -187,29 +222,18 @@ class Scheduler(Generic[R]):
             tokens_per_s: How fast the replicas drain the queue, or 0 if that is unknown.
             wait: Whether to accept the requests beyond `max_queued_tokens`, up to a much higher
                 hard limit. Otherwise the requests are accepted if their tokens fit within
-                `max_queued_tokens`, or if at least a quarter of that limit is free.
+                `max_queued_tokens`, or if at least a quarter of that limit is free. Calls that
+                wait do not use up that limit.
 
         Raises:
             Overloaded: The queue is too full. The error says when to retry.
         """
         entries = [self._build_entry(request) for request in requests]
-        blocks = {key: n for entry in entries for key, n in entry.blocks.items()}
-        added = sum(n for key, n in blocks.items() if key not in self._block_counts)
-        needed = added = added + sum(entry.own_tokens for entry in entries)
-        limit = self._config.max_queued_tokens
-        if wait or self._would_be_first(requests, entered):
-            limit *= WAITING_LIMIT_FACTOR
-        else:
-            needed = min(added, max(1, limit // 4))
-        excess = self.queued_tokens + needed - limit
-        if self._entries and added and excess > 0:
-            wait_s = min(MAX_RETRY_AFTER_S, excess / tokens_per_s if tokens_per_s > 0 else 1.0)
-            raise Overloaded(
-                f"{self.queued_tokens} tokens are queued, and {added} more would exceed the "
-                f"queue's limit of {limit}; retry in {wait_s:.1f} s, or send fewer tokens at once",
-                retry_after_s=wait_s,
-            )
+        if self._entries:
+            is_limited = not wait and not self._would_be_first(requests, entered)
+            self._require_room(entries, is_limited, tokens_per_s)
         for entry in entries:
+            entry.can_wait = wait
             self._insert(entry, entered)
 
     def cancel(self, request: R) -> bool:
@@ -333,6 +357,27 @@ class Scheduler(Generic[R]):
             self._remove(entry)
             batch.add(entry, cost)
 
+    def _require_room(
+        self, entries: Sequence[Entry[R]], is_limited: bool, tokens_per_s: float
+    ) -> None:
+        """Raise Overloaded beyond the hard limit, or if `is_limited`, `max_queued_tokens`."""
+        added = self._tokens.count_new(entries)
+        limit = self._config.max_queued_tokens
+        needed = min(added, max(1, limit // 4))
+        if not added or (is_limited and self.queued_tokens + needed <= limit):
+            return
+        if not is_limited or self._plain_tokens.total + needed <= limit:
+            limit *= WAITING_LIMIT_FACTOR
+            needed = added
+        excess = self.queued_tokens + needed - limit
+        if excess > 0:
+            wait_s = min(MAX_RETRY_AFTER_S, excess / tokens_per_s if tokens_per_s > 0 else 1.0)
+            raise Overloaded(
+                f"{self.queued_tokens} tokens are queued, and {added} more would exceed the "
+                f"queue's limit of {limit}; retry in {wait_s:.1f} s, or send fewer tokens at once",
+                retry_after_s=wait_s,
+            )
+
     def _would_be_first(self, requests: Sequence[R], entered: float) -> bool:
         front = self._peek()
         place = min((self._compute_place(r.priority, entered) for r in requests), default=0.0)
@@ -361,11 +406,10 @@ class Scheduler(Generic[R]):
     def _insert(self, entry: Entry[R], entered: float) -> None:
         request = entry.request
         serial = entry.serial
-        counts = self._block_counts
-        self.queued_tokens += entry.count_new_tokens(counts)
         self._entries[id(request)] = entry
-        for key in entry.blocks:
-            counts[key] = counts.get(key, 0) + 1
+        self._tokens.add(entry)
+        if not entry.can_wait:
+            self._plain_tokens.add(entry)
         for key in entry.groups:
             self._groups.setdefault(key, {})[serial] = entry
         place = self._compute_place(request.priority, entered)
@@ -375,13 +419,10 @@ class Scheduler(Generic[R]):
 
     def _remove(self, entry: Entry[R]) -> None:
         entry.waiting = False
-        counts = self._block_counts
         del self._entries[id(entry.request)]
-        for key in entry.blocks:
-            remaining = counts.pop(key) - 1
-            if remaining:
-                counts[key] = remaining
-        self.queued_tokens -= entry.count_new_tokens(counts)
+        self._tokens.remove(entry)
+        if not entry.can_wait:
+            self._plain_tokens.remove(entry)
         for key in entry.groups:
             del self._groups[key][entry.serial]
             if not self._groups[key]:

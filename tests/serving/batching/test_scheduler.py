@@ -46,6 +46,13 @@ def unique_tokens(batch):
     return pack([r.encoding for r in batch], "invariant", 1).n_unique_tokens if batch else 0
 
 
+def count_queued(requests):
+    """Return the tokens of a queue that has only these requests."""
+    alone = scheduler()
+    alone.add(requests, 0.0)
+    return alone.queued_tokens
+
+
 def drain(s):
     return list(iter(s.take, []))
 
@@ -79,6 +86,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.scheduler = scheduler(max_queued_tokens=LIMIT)
         self.waiting = []
         self.added = []
+        self.plain = set()  # the ids of the requests whose callers cannot wait
 
     @rule(new=st.lists(requests, min_size=1, max_size=6), later=st.floats(0, 5), wait=st.booleans())
     def add(self, new, later, wait):
@@ -86,6 +94,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         for r in new:
             r.entered = self.now
         before = self.scheduler.queued_tokens
+        plain_before = count_queued([r for r in self.waiting if id(r) in self.plain])
         ahead = self.waiting and min(map(place, new)) < min(map(place, self.waiting))
         try:
             self.scheduler.add(new, self.now, wait=wait)
@@ -93,9 +102,11 @@ class SchedulerMachine(RuleBasedStateMachine):
             assert self.waiting, "an empty queue takes any call"
             assert not wait
             assert not ahead
+            assert plain_before > LIMIT - LIMIT // 4
             assert self.scheduler.queued_tokens == before
         else:
-            assert wait or ahead or not before or before <= LIMIT
+            assert wait or ahead or plain_before <= LIMIT
+            self.plain.update(() if wait else map(id, new))
             self.waiting += new
             self.added += new
 
@@ -210,6 +221,28 @@ def test_admission_limits(calls, wait):
 
     with pytest.raises(Overloaded, match="send fewer tokens at once"):
         s.add([request(prompt=1, n_prompt=0, n_response=1)], 0.0, wait=wait)
+
+
+def test_calls_that_wait_leave_room_for_a_limited_number_of_others():
+    s = scheduler(max_queued_tokens=100)
+    s.add([request(prompt=0, n_prompt=0, n_response=1000)], 0.0, wait=True)
+    posts = [request(prompt, n_prompt=0, n_response=10) for prompt in range(1, 12)]
+
+    for post in posts[:10]:
+        s.add([post], 0.0)
+    with pytest.raises(Overloaded):
+        s.add(posts[10:], 0.0)
+
+    s.cancel(posts[0])
+    s.add(posts[10:], 0.0)
+
+
+def test_the_hard_limit_also_holds_for_a_call_that_cannot_wait():
+    s = scheduler(max_queued_tokens=100)
+    s.add([request(prompt=0, n_prompt=0, n_response=6300)], 0.0, wait=True)
+
+    with pytest.raises(Overloaded, match="limit of 6400"):
+        s.add([request(prompt=1, n_prompt=0, n_response=101, serial=1)], 0.0)
 
 
 # Batches: (prompt, tokens of the prompt, tokens of the response), by their place in line.
