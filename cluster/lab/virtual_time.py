@@ -28,11 +28,11 @@ T = TypeVar("T")
 class _Clock:
     """A replacement for `time.monotonic` that is virtual in the creating thread only."""
 
-    def __init__(self, work_takes_time: bool) -> None:
+    def __init__(self, work_takes_time: bool, start: float | None) -> None:
         self._real = time.monotonic
         self._thread = threading.get_ident()
         self._read_cpu_time = time.thread_time if work_takes_time else float
-        self.now = self._real()
+        self.now = self._real() if start is None else start
 
     def is_owner_thread(self) -> bool:
         return threading.get_ident() == self._thread
@@ -89,14 +89,16 @@ def advance_clock(seconds: float) -> None:
 
 
 @contextmanager
-def virtual_time(work_takes_time: bool = False) -> Iterator[None]:
+def virtual_time(work_takes_time: bool = False, start: float | None = None) -> Iterator[None]:
     """Use a virtual clock in the event loops that `asyncio.run` starts in this thread.
 
     Args:
         work_takes_time: Also advance the clock by this thread's CPU time, as if it had a dedicated
             core.
+        start: The clock's first value, by default the real one. Its rounding decides the order of
+            timers that are due together.
     """
-    clock = _Clock(work_takes_time)
+    clock = _Clock(work_takes_time, start)
     real_loop = asyncio.events.new_event_loop
 
     def new_loop() -> asyncio.AbstractEventLoop:

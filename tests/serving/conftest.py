@@ -1,5 +1,9 @@
 """Fixtures: the HTTP app with a deterministic fake scorer, and virtual time."""
 
+import math
+import os
+import random
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -54,5 +58,13 @@ def listen():
 
 @pytest.fixture(name="virtual_time")
 def _virtual_time():
-    with virtual_time():
+    """Run a test on a virtual clock. A seed sets the clock's start and the state of `random`.
+
+    A failed test shows its seed. By default, that is the real clock, which other threads keep.
+    """
+    seed = int(os.environ.get("TEST_SEED", math.ceil(time.monotonic())))
+    print(f"Repeat this test with TEST_SEED={seed}")
+    random.seed(seed)
+    with virtual_time(start=seed + random.random()):
         yield
+    random.seed()
