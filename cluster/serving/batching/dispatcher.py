@@ -196,8 +196,10 @@ class Dispatcher:
     def _take_retry(self, least_loaded: str) -> tuple[str, DispatchUnit] | None:
         loads = self.pool.get_loads()
         by_load = sorted(self.pool.list_available(), key=loads.__getitem__)
+        serving = self.pool.list_serving()
         for replica_id in (least_loaded, *by_load):
-            if unit := self._retries.pop_for(replica_id, self._list_alternatives(replica_id)):
+            alternatives = self._list_alternatives(replica_id)
+            if unit := self._retries.pop_for(replica_id, alternatives, serving):
                 return replica_id, unit
         return None
 
@@ -332,6 +334,16 @@ class Dispatcher:
             return False
         return self.pool.refresh() and bool(self._list_alternatives(replica_id) - unit.failed_on)
 
+    def _is_confirmed(self, replica_id: str, unit: DispatchUnit) -> bool:
+        """Return whether a batch that has just raised may be split, or its only item be failed.
+
+        One replica's word fails an item only if no other is serving, not even a late one.
+        """
+        if len(unit.sequences) > 1:
+            return bool(unit.failed_on) or not self._can_try_another(replica_id, unit)
+        self.pool.refresh()
+        return bool(unit.failed_on - {replica_id}) or self.pool.list_serving() <= {replica_id}
+
     def _handle_failure(
         self,
         replica_id: str,
@@ -357,7 +369,7 @@ class Dispatcher:
         self._load_tracker.record_retry()
         conclusive = verdict.conclusive
         if conclusive and not is_process_lost(error):
-            conclusive = bool(unit.failed_on) or not self._can_try_another(replica_id, unit)
+            conclusive = self._is_confirmed(replica_id, unit)
             unit.failed_on |= {replica_id}
         sequence = self._retries.requeue(unit, conclusive)
         if sequence is not None:

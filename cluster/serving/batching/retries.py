@@ -109,14 +109,19 @@ class RetryQueue:
     def __bool__(self) -> bool:
         return bool(self._units)
 
-    def pop_for(self, replica_id: str, serving: Collection[str] = ()) -> DispatchUnit | None:
+    def pop_for(
+        self, replica_id: str, timely: Collection[str] = (), serving: Collection[str] = ()
+    ) -> DispatchUnit | None:
         """Remove and return the first batch that is not in flight on that replica, or None.
 
-        A batch returns to a replica on which it has failed only if it has failed on all `serving`.
+        A batch returns to a replica on which it has failed only if it has failed on all `timely`.
+        A single item without attempts left also waits for the late ones among `serving`.
         """
         self._units = deque(unit for unit in self._units if not unit.done)
         for unit in self._units:
-            has_better = replica_id in unit.failed_on and not unit.failed_on.issuperset(serving)
+            is_last_try = len(unit.sequences) == 1 and unit.failures >= self._max_attempts
+            others = serving if is_last_try else timely
+            has_better = replica_id in unit.failed_on and not unit.failed_on.issuperset(others)
             if replica_id not in unit.replica_ids and not has_better:
                 self._units.remove(unit)
                 unit.queued = False

@@ -658,6 +658,45 @@ async def test_a_batch_does_not_return_to_a_replica_that_fails_fast(max_attempts
     assert await service.rewards(*STEP) == STEP
 
 
+async def make_overdue(service, replica, takes_s):
+    """Give the only replica a batch that takes this long, and return its call once it is late."""
+    await service.rewards(100)
+    service.takes_s[replica] = takes_s
+    call = create_task(service.rewards(101))
+    assert await list_unresponsive(service, at=20) == (replica,)
+    return call
+
+
+@pytest.mark.parametrize("max_attempts", [1, 3])
+@pytest.mark.parametrize("budget", [2, 8])
+async def test_a_replica_that_fails_fast_fails_no_item_while_another_is_late(budget, max_attempts):
+    service = Service("b", budget=budget, takes_s=1, max_attempts=max_attempts)
+    late_call = await make_overdue(service, "b", takes_s=30)
+
+    service.takes_s["a"] = 1
+    service.raises = {"a": RuntimeError("cuDNN error")}
+
+    assert await service.rewards(1, 2, 3, 4) == [1, 2, 3, 4]
+    assert await late_call == [101]
+
+
+@pytest.mark.parametrize("ending", ["recovers", "freezes", "is removed"])
+async def test_only_an_item_that_raises_waits_for_a_late_replica(ending):
+    service = Service("b", takes_s=1)
+    await make_overdue(service, "b", takes_s=100 if ending == "recovers" else 3000)
+    service.takes_s["a"] = 1
+    service.raises = {1: RuntimeError("bad input")}
+
+    bad_call = create_task(service.rewards(1, cancel_at=200))
+    assert await service.rewards(2, 3, 4, cancel_at=10) == [2, 3, 4]
+
+    if ending == "freezes":
+        service.frozen = {"b"}
+    if ending == "is removed":
+        del service.takes_s["b"]
+    assert await bad_call == [FAILED]
+
+
 @pytest.mark.parametrize("error", [NotFinite("NaN"), NO_MEMORY])
 @pytest.mark.parametrize(("replicas", "n_attempts"), [("a", 1), ("abcd", 2)])
 async def test_an_item_that_fails_everywhere_keeps_its_error(error, replicas, n_attempts):
