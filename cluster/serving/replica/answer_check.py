@@ -25,16 +25,27 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 CHECK_INTERVAL_S = 60.0
 MAX_FAILURES = 2
 """A replica is faulty after this many failed checks in a row."""
+N_REPEATS = 4
+"""How often new answers are computed again. Kernels that vary can agree once by chance."""
+MAX_NOISE_SHARE = 0.1
+"""If a repeat differs by more than this share of the limit, a later one may exceed the limit."""
 _NO_MEMORY = re.compile("out of memory|alloc|CUBLAS_STATUS_NOT_INITIALIZED", re.IGNORECASE)
 """Errors that may mean a full device. Triton, cuDNN and cuBLAS each have their own words."""
 
 
 class _Answers(NamedTuple):
-    """The outputs of one model or adapter, and everything that they may depend on."""
+    """The outputs of one model or adapter, and everything that they may depend on.
+
+    Attributes:
+        limit: The largest difference that passes.
+        warning: What the check leaves out and why, or "".
+    """
 
     origin: tuple[object, ...]
     chats: Sequence[Encoding]
     outputs: Sequence[float]
+    limit: float
+    warning: str = ""
 
 
 class AnswerCheck:
@@ -59,6 +70,10 @@ class AnswerCheck:
     def is_due(self) -> bool:
         """Whether the last check is old, or was inconclusive."""
         return time.monotonic() >= self._due_at
+
+    def list_warnings(self) -> list[str]:
+        """Return what the check leaves out, and why. Any thread may call this."""
+        return [known.warning for known in list(self._known.values()) if known.warning]
 
     def run(self, loaded: LoadedWeights) -> None:
         """Compare the answers of the model and each adapter, or record those that are new."""
@@ -101,10 +116,15 @@ class AnswerCheck:
         origin = (info, loaded.checkpoint, loaded.parts)
         known = self._known.get(adapter)
         if known is None or known.origin != origin:
-            self._known[adapter] = _Answers(origin, source.chats, _record(source, dtype, subject))
+            known = _record(source, dtype, subject, origin)
+            self._known[adapter] = known
+            if known.warning:
+                logger.warning("%s", known.warning)
             return ""
         # A reload could encode the chats differently, if the template shows the date.
-        problem = _compare(source._replace(chats=known.chats), known.outputs, dtype)
+        difference, problem = _compare(source._replace(chats=known.chats), known.outputs)
+        if not problem and difference > known.limit:
+            problem = f"was off by {difference:.3g} (the limit is {known.limit:.3g})"
         return problem and f"{subject} {problem}"
 
 
@@ -115,35 +135,43 @@ def _list_sources(loaded: LoadedWeights) -> Mapping[str, AnswerSource]:
     return backend.list_answer_sources() if is_built_in and not loaded.update_error else {}
 
 
-def _record(source: AnswerSource, dtype: str, subject: str) -> Sequence[float]:
-    """Return the outputs, or none if a second run does not reproduce them."""
+def _record(source: AnswerSource, dtype: str, subject: str, origin: tuple[object, ...]) -> _Answers:
+    """Return the outputs, and as strict a limit as their repeats allow."""
     outputs, problem = _compute(source)
-    problem = problem or _compare(source, outputs, dtype)
-    if not problem:
-        return outputs
-    logger.warning(
-        "The known-answer check skips %s until its weights change, because it %s right after "
-        "loading. If other replicas do not report this, test this replica's GPU.",
-        subject,
-        problem,
-    )
-    return ()
+    finite = list(filter(math.isfinite, outputs))
+    limit = compute_limit(dtype, finite) if finite else math.inf
+    noise = 0.0
+    for _ in range(N_REPEATS):
+        if not problem:
+            difference, problem = _compare(source, outputs)
+            noise = max(noise, difference)
+    if problem:
+        warning = (
+            f"The known-answer check skips {subject} until its weights change, because it "
+            f"{problem} right after loading. If only one replica logs this, test its GPU."
+        )
+        return _Answers(origin, source.chats, (), math.inf, warning)
+    if noise > MAX_NOISE_SHARE * limit:
+        warning = (
+            f"The known-answer check tests {subject} only for errors and non-finite outputs, "
+            "because its outputs varied right after loading. Some kernels do that. If only one "
+            "replica logs this, test its GPU."
+        )
+        return _Answers(origin, source.chats, outputs, math.inf, warning)
+    return _Answers(origin, source.chats, outputs, limit)
 
 
-def _compare(source: AnswerSource, known: Sequence[float], dtype: str) -> str:
-    """Compute the outputs, and return how they differ from the finite `known` ones, or ""."""
+def _compare(source: AnswerSource, known: Sequence[float]) -> tuple[float, str]:
+    """Compute the outputs. Return their difference from the finite `known` ones, and any fault."""
     is_finite = list(map(math.isfinite, known))
     if not any(is_finite):
-        return ""
+        return 0.0, ""
     outputs, problem = _compute(source)
     if problem:
-        return problem
+        return 0.0, problem
     expected = list(compress(known, is_finite))
     difference = measure_difference(list(compress(outputs, is_finite)), expected)
-    if not math.isfinite(difference):
-        return "returned NaN or infinity"
-    limit = compute_limit(dtype, expected)
-    return f"was off by {difference:.3g} (the limit is {limit:.3g})" if difference > limit else ""
+    return difference, "" if math.isfinite(difference) else "returned NaN or infinity"
 
 
 def _compute(source: AnswerSource) -> tuple[Sequence[float], str]:

@@ -249,6 +249,10 @@ class Replica:
         """Return a warning if the disk with Ray's files is full on this replica's node."""
         return await asyncio.to_thread(find_full_disks)
 
+    async def check_warnings(self) -> list[str]:
+        """Return a warning for each model or adapter that the known-answer check cannot compare."""
+        return self._check.list_warnings()
+
     async def check_health(self) -> None:
         """Raise if Serve should replace this replica."""
         if self._sink is not None:

@@ -100,7 +100,8 @@ class Snapshot:
         evaluations: The samples that the jobs of `runs` sent for evaluation, in the same form.
         shared_gpus: The GPUs of each running replica, with `replica.shared_gpus`.
         version: The version of reward-cluster that the service runs, or "" if it is unknown.
-        reward_warnings: Rewards that are being retried, and functions whose files were edited.
+        reward_warnings: Rewards that are being retried, functions whose files were edited, and
+            models whose outputs the known-answer check cannot compare.
         has_samples: Whether samples are waiting for each rule, function, judge and model of
             another application.
         faulty_replicas: The replicas that have failed the known-answer check in the last day, in

@@ -123,7 +123,9 @@ async def read_status(
         _probe_proxies(serve_state.proxies, patience_s),
         probe(REWARDS, "reward_state"),
         probe(REWARDS, "progress"),
+        probe(REPLICA, "check_warnings"),
     )
+    check_warnings = {line for lines in _filter_by_type(list, responses.pop()) for line in lines}
     stages = _filter_by_type(dict, responses.pop())
     reward_state = RewardState.from_records(responses.pop())
     standby = await _find_standby_models(app, serve_state.applications, reward_plans)
@@ -177,7 +179,11 @@ async def read_status(
         recording=runs.recording,
         shared_gpus=tuple(sorted(_filter_by_type(ReplicaGpus, gpus), key=lambda at: at.sort_key)),
         version=find_oldest(_filter_by_type(str, versions), default=version),
-        reward_warnings=(*reward_state.describe_outages(), *reward_state.describe_edits()),
+        reward_warnings=(
+            *reward_state.describe_outages(),
+            *reward_state.describe_edits(),
+            *sorted(check_warnings),
+        ),
         has_samples=_find_waiting_samples(stages),
         faulty_replicas=await asyncio.to_thread(_read_faults, list(names)),
         **summary,

@@ -18,6 +18,7 @@ from support.heads import PLAIN, save_family
 from support.scoring import forwards, load_engine, rewards, unrelated
 
 from cluster.engine.engine import Engine
+from cluster.engine.known_answers import compute_limit
 from cluster.errors import NotFinite
 from cluster.lab.chaos.damage import scale_weight
 from cluster.serving.protocol import Loading
@@ -217,6 +218,54 @@ async def test_a_model_whose_outputs_always_vary_is_not_checked(make, loaded):
     await lone.nap()
 
     await assert_healthy(lone)
+
+
+def start_with_noise(make, loaded, shares_at_load):
+    """Start a replica whose runs at load are off by these shares of the limit."""
+    limit = compute_limit("float32", [1.0])
+    shares = iter(shares_at_load)
+    noisy = copy.copy(loaded)
+    noisy.compute_rewards = lambda batch, _: [1 + next(shares, 0) * limit] * len(batch)
+    return make(lambda _: noisy).start()
+
+
+def return_always(engine, output):
+    engine.compute_rewards = lambda batch, _: [output] * len(batch)
+
+
+@pytest.mark.parametrize("shares", [[0, 0.2], [0, 0, 0, 0.2], [0, 5]], ids=str)
+async def test_kernels_that_do_not_repeat_get_no_replica_replaced(make, loaded, caplog, shares):
+    lone = await start_with_noise(make, loaded, shares)
+
+    return_always(lone.engine, 1.1)
+    await lone.nap()
+
+    await lone.replica.check_health()
+    [warning] = await lone.replica.check_warnings()
+    assert "only for errors and non-finite outputs" in warning
+    assert warning in caplog.text
+
+
+@pytest.mark.parametrize("reason", ["returned NaN", "raised RuntimeError"])
+async def test_kernels_that_do_not_repeat_are_still_checked_for_faults(make, loaded, reason):
+    lone = await start_with_noise(make, loaded, [0, 5])
+
+    return_always(lone.engine, math.nan)
+    if reason == "raised RuntimeError":
+        lone.engine.compute_rewards = Mock(side_effect=CUDNN_ERROR)
+    await lone.nap()
+
+    await assert_faulty(lone, reason)
+
+
+async def test_slight_noise_keeps_the_whole_check(make, loaded):
+    lone = await start_with_noise(make, loaded, [0, 0.05])
+
+    return_always(lone.engine, 1.1)
+    await lone.nap()
+
+    assert await lone.replica.check_warnings() == []
+    await assert_faulty(lone, "was off by")
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
