@@ -12,6 +12,7 @@ from support.serve_command import run
 
 ROOT = Path(__file__).resolve().parents[1]
 SCRIPTS = (
+    "test-llama",
     "test-slurm",
     "test-machines",
     "test-user",
@@ -38,6 +39,7 @@ RELEASE = {
         "previous",
         "upgrade",
         "futures",
+        "judge",
         "slurm",
         "machines",
         "user",
