@@ -241,7 +241,8 @@ class SchedulerConfig(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     max_queued_tokens: Count = 4_000_000
-    """Backpressure limit: with more tokens than this in the queue, new requests get 429."""
+    """Backpressure limit: once callers that cannot wait, such as plain HTTP posts, have queued this
+    many tokens, their new requests get 429."""
     ageing_s: Positive = 5.0
     """Seconds in the queue after which a request gains one priority level, so that none starves."""
     max_attempts: Count = 3

@@ -77,7 +77,8 @@ class JudgeConfig(TracksOmitted):
     """Extra fields for each request to the judge, such as `temperature` and `max_tokens`. In a
     credential, such as `api_key`, `${NAME}` stands for an environment variable of the service."""
     attempts: Annotated[int, Interval(ge=1, le=10)] = _ATTEMPTS
-    """Maximum number of times that the judge is queried until its reply contains a verdict."""
+    """Maximum number of times that the judge is queried until its reply contains a verdict, and
+    that a request is sent if it gets an unexplained 400."""
     timeout_s: Positive = _TIMEOUT_S
     """Timeout in seconds for each attempt. If it is left out, a reply may take longer while the
     server answers other requests."""
