@@ -155,7 +155,9 @@ class RetryQueue:
             return unit.sequences[0]
         half = len(unit.sequences) // 2
         for part in (unit.sequences[half:], unit.sequences[:half]):
-            self.put(DispatchUnit(part, max(1, self._max_attempts - 1), failed_on=unit.failed_on))
+            # A neighbour may have caused the batch's failures, so they cannot confirm an item's.
+            failed_on = unit.failed_on if len(part) > 1 else frozenset()
+            self.put(DispatchUnit(part, max(1, self._max_attempts - 1), failed_on=failed_on))
         return None
 
     def clear(self) -> list[QueuedSequence]:

@@ -362,14 +362,18 @@ class Scheduler(Generic[R]):
     ) -> None:
         """Raise Overloaded beyond the hard limit, or if `is_limited`, `max_queued_tokens`."""
         added = self._tokens.count_new(entries)
-        limit = self._config.max_queued_tokens
-        needed = min(added, max(1, limit // 4))
-        if not added or (is_limited and self.queued_tokens + needed <= limit):
+        if not added:
             return
-        if not is_limited or self._plain_tokens.total + needed <= limit:
-            limit *= WAITING_LIMIT_FACTOR
-            needed = added
-        excess = self.queued_tokens + needed - limit
+        limit = WAITING_LIMIT_FACTOR * self._config.max_queued_tokens
+        excess = self.queued_tokens + added - limit
+        if is_limited:
+            plain_limit = self._config.max_queued_tokens
+            needed = min(added, max(1, plain_limit // 4))
+            if self.queued_tokens + needed <= plain_limit:
+                return
+            if self._plain_tokens.total + needed > plain_limit:
+                limit = plain_limit
+                excess = self.queued_tokens + needed - plain_limit
         if excess > 0:
             wait_s = min(MAX_RETRY_AFTER_S, excess / tokens_per_s if tokens_per_s > 0 else 1.0)
             raise Overloaded(

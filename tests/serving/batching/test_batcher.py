@@ -680,6 +680,13 @@ async def test_a_replica_that_fails_fast_fails_no_item_while_another_is_late(bud
     assert await late_call == [101]
 
 
+async def test_a_bad_item_and_a_broken_replica_together_fail_no_other_item():
+    service = Service("ab", takes_s=1)
+    service.raises = {"a": RuntimeError("cuDNN error"), 1: RuntimeError("bad input")}
+
+    assert await service.rewards(1, 2, 3, 4) == [FAILED, 2, 3, 4]
+
+
 @pytest.mark.parametrize("ending", ["recovers", "freezes", "is removed"])
 async def test_only_an_item_that_raises_waits_for_a_late_replica(ending):
     service = Service("b", takes_s=1)
