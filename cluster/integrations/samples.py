@@ -75,8 +75,9 @@ def build_conversation(prompt: Any, completion: Any) -> Conversation:
         return before, after[0]["content"]
     if not after:  # Otherwise the prompt itself would be scored.
         return before, ""
-    if all(message["role"] in ("tool", "user") for message in after):
-        after = [{"role": "assistant", "content": ""}, *after]
+    has_turn = any(message["role"] in ("assistant", "model") for message in after)
+    if not has_turn and any(message["role"] == "assistant" for message in before):
+        return [*before, *after, {"role": "assistant", "content": ""}]  # The same applies.
     return [*append_response(before, after[0]), *after[1:]]
 
 

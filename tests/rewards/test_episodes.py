@@ -159,9 +159,17 @@ async def test_an_empty_completion_stays_an_empty_response(empty):
     assert read_block(prompt, "chat").endswith("assistant: No rain.\n\nuser: Thanks!")
 
 
-async def test_a_completion_without_an_assistant_turn_does_not_rate_the_prompt():
-    [prompt] = await ask([build_conversation([TASK, REPLY, THANKS], [FORECAST])])
-    assert "No rain." not in read_block(prompt, "response")
+@pytest.mark.parametrize(
+    "chat",
+    [
+        build_conversation([TASK, CALL], [FORECAST]),
+        to_messages([TASK, CALL, FORECAST, {"type": "reasoning", "summary": []}]),
+    ],
+)
+async def test_a_completion_without_an_assistant_turn_does_not_rate_the_prompt(chat):
+    assert [message["role"] for message in chat] == ["user", "assistant", "tool", "assistant"]
+    [prompt] = await ask([chat])
+    assert read_block(prompt, "response") == ""
 
 
 async def test_a_users_prompt_keeps_its_empty_response_and_the_reasoning_in_chat():
