@@ -148,9 +148,11 @@ class ExternalBackend:
         return await self._client.complete(prompt.messages, deadline, is_repeated)
 
     async def _request_verdict(
-        self, prompt: Prompt, is_control: bool = False
+        self, prompt: Prompt, is_control: bool = False, n_tries: int | None = None
     ) -> float | NoVerdict | Completion:
         """Ask the judge until a reply contains a verdict, at most `judge.attempts` times.
+
+        An unexplained 400 ends that after `n_tries` requests, if given.
 
         Returns:
             The reward, the reason why no reply contains a verdict, or the server's rejection.
@@ -162,6 +164,8 @@ class ExternalBackend:
         previous = None
         for n_attempts in range(1, self._config.attempts + 1):
             completion = await self._endless.send_until_ended(prompt, is_control)
+            if completion.may_pass and n_attempts < (n_tries or self._config.attempts):
+                continue  # There is no pause, so that a setting that is always rejected fails soon.
             if completion.is_rejected:
                 return completion
             if completion.is_abandoned:

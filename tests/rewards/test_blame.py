@@ -77,12 +77,12 @@ endless    random    cold   not_ready       no      2      silent
 endless    random    warm   not_ready       no      2      silent
 rejection  sample    cold   scoring_failed  yes     4      rejected
 rejection  sample    warm   scoring_failed  yes     4      rejected
-rejection  down      cold   config_error    no      6      all_rejected
-rejection  down      warm   config_error    no      6      all_rejected
-rejection  recovers  cold   scoring_failed  yes     4      rejected
-rejection  recovers  warm   scoring_failed  yes     4      rejected
-rejection  random    cold   -               no      3      -
-rejection  random    warm   -               no      3      -
+rejection  down      cold   config_error    no      5      all_rejected
+rejection  down      warm   config_error    no      5      all_rejected
+rejection  recovers  cold   -               no      4      -
+rejection  recovers  warm   -               no      4      -
+rejection  random    cold   scoring_failed  yes     4      rejected
+rejection  random    warm   scoring_failed  yes     4      rejected
 overflow   sample    cold   too_long        yes     1      too_long
 overflow   sample    warm   too_long        yes     2      too_long
 overflow   down      cold   too_long        yes     1      too_long
@@ -179,7 +179,7 @@ async def run_function(failure, backend, state, log):
 
 
 def run_judge(failure, backend, state):
-    n_outage = 1 if failure == "overflow" else 3
+    n_outage = {"overflow": 1, "rejection": 2}.get(failure, 3)
     calls = None
 
     async def post(request):

@@ -215,7 +215,7 @@ async def test_a_rejected_request_fails_at_once_and_hides_the_key(server, monkey
     reward = judge(server, (status, "wrong secret", {"Location": "/other"}), key_variable="KEY")
     assert await reward.score("4") == ["config_error"]
     assert f"returned HTTP {status}: 'wrong ***'" in reward.last.message
-    n_requests = 6 if status == 400 else 1  # three tries each for the sample and the control
+    n_requests = 5 if status == 400 else 1  # two tries for the sample, and three for the control
     assert [sent["Authorization"] for sent in server.headers] == ["Bearer secret"] * n_requests
 
 
@@ -347,7 +347,7 @@ OVERFLOW = "This model's maximum context length is 4096 tokens. However, you req
     ("reply", "code", "sample_fault", "n_requests"),
     [
         (error(400, "Your credit balance is too low."), "config_error", False, 1),
-        (error(400, "API key expired."), "config_error", False, 6),
+        (error(400, "API key expired."), "config_error", False, 5),
         (error(429, "insufficient_quota", **{"x-should-retry": "false"}), "config_error", False, 1),
         (error(200, "Pay first.", 402), "config_error", False, 1),
         (error(500, "Broken.", **{"x-should-retry": "false"}), "not_ready", False, 1),

@@ -43,6 +43,14 @@ def test_a_lasting_400_is_tried_attempts_times(attempts):
     assert server.sent[0] == attempts
 
 
+@pytest.mark.parametrize("seconds", [0.2, 0.5, 4])
+def test_the_end_of_a_series_of_400s_blames_no_sample(seconds):
+    server = SimulatedJudge(reject=lambda s, _: 10 < s.now < 10 + seconds and UNEXPLAINED)
+
+    assert SUBSTITUTE not in server.score(1024).values()
+    assert server.n_rejected
+
+
 def test_a_control_is_also_tried_again():
     control = -1
     server = RejectingJudge(UNEXPLAINED, numbers=(0, control), n_times=3)
@@ -61,10 +69,11 @@ def test_each_try_after_a_slow_400_has_the_whole_timeout():
     "response",
     [
         (400, {}, json.dumps({"error": {"code": "invalid_prompt"}})),
+        (400, {}, json.dumps({"error": {"raw": json.dumps({"code": "content_filter"})}})),
         rejection(403, "Your input was flagged"),
         rejection(400, **{"x-should-retry": "false"}),
     ],
-    ids=["filter", "forbidden", "told not to"],
+    ids=["filter", "relayed filter", "forbidden", "told not to"],
 )
 def test_a_refused_prompt_is_sent_once(response):
     server = RejectingJudge(response)

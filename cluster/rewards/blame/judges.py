@@ -34,7 +34,7 @@ class RequestVerdict(Protocol):
     """Returns a prompt's reward, the reason why it has none, or the server's rejection."""
 
     async def __call__(
-        self, prompt: Prompt, is_control: bool = False
+        self, prompt: Prompt, is_control: bool = False, n_tries: int | None = None
     ) -> float | NoVerdict | Completion: ...
 
 
@@ -70,14 +70,23 @@ class JudgeBlame:
             self._controls.appendleft(prompt)
         self._length_control.note_fit(prompt)
 
-    async def judge(self, prompt: Prompt) -> Result:
-        """Return the verdict, or an error for which a control has tested who is at fault."""
+    async def judge(self, prompt: Prompt, rejection: RewardError | None = None) -> Result:
+        """Return the verdict, or an error for which a control has tested who is at fault.
+
+        The last try after an unexplained 400 follows the control, because a series of 400s may
+        have ended in between. `rejection` is the result if that try is rejected too.
+        """
+        n_tries = 1 if rejection else max(1, self._attempts - 1)
         try:
-            verdict = await self._request_verdict(prompt)
+            verdict = await self._request_verdict(prompt, n_tries=n_tries)
         except TooLong as overflow:
             return await self._length_control.blame(prompt, overflow)
         if isinstance(verdict, Completion):
-            return await self._blame_rejection(prompt, verdict.excerpt)
+            if rejection:
+                return rejection
+            error = await self._blame_rejection(prompt, verdict.excerpt)
+            has_last_try = verdict.may_pass and self._attempts > 1
+            return await self.judge(prompt, error) if error.sample_fault and has_last_try else error
         if isinstance(verdict, NoVerdict):
             error = await self._blame_missing_verdict(prompt, verdict)
             if verdict.must_recur and error.sample_fault:

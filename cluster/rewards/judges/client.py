@@ -145,9 +145,6 @@ class JudgeClient:
         `is_repeated` says that an earlier reply to these messages was abandoned. Each try then has
         the whole `timeout_s`, even beyond `deadline`.
 
-        An unexplained 400 is a rejection only after `attempts` tries, because gateways give some
-        to valid requests.
-
         Raises:
             NotReady: The server did not reply in time.
             TooLong: The prompt exceeds the judge's context, or the server truncated it.
@@ -157,7 +154,6 @@ class JudgeClient:
         backoff = FIRST_PAUSE_S
         sent = [*map(to_openai_message, messages)]
         prompt = "\n".join(message["content"] for message in messages)
-        tries_left = self._config.attempts
         while True:
             deadline = await self._wait_for_turn(deadline)
             request = self._options | {"messages": sent}
@@ -195,13 +191,9 @@ class JudgeClient:
                 may_retry = headers.get("x-should-retry") != "false"
                 if not self._is_passing(status, headers, body):
                     self._raise_known_error(status, body, message, prompt)
-                    if status == 400 and may_retry and tries_left > 1:
-                        # There is no pause, so that a setting that is always rejected fails soon.
-                        tries_left -= 1
-                        deadline += time.monotonic() - ticket.sent_at
-                        continue
                     if not is_retryable(status):
-                        return Completion("", False, message, is_rejected=True)
+                        may_pass = status == 400 and may_retry
+                        return Completion("", False, message, is_rejected=True, may_pass=may_pass)
                 if not may_retry:
                     raise NotReady(message)
                 self._capacity.note_rejection(ticket)
@@ -233,7 +225,7 @@ class JudgeClient:
         status = await post_limited(LIMIT_NAMES)
         if may_refuse_limit(status):
             status = await post_limited(configured or ["max_tokens"])
-        if is_refusal(status) and not configured:
+        if may_refuse_limit(status) and not configured:
             status = await post_limited(["max_completion_tokens"])
         if may_refuse_limit(status):
             # A gateway may refuse on its own. Prompts that differ spread over the replicas behind

@@ -69,7 +69,10 @@ class LabelTokens:
         client = JudgeClient(config, None, self._count, has_answered=has_answered)
         try:
             deadline = time.monotonic() + timeout_s
-            reply = await client.complete([{"role": "user", "content": request}], deadline)
+            for _ in range(config.attempts):
+                reply = await client.complete([{"role": "user", "content": request}], deadline)
+                if not reply.may_pass:
+                    break
         finally:
             await client.close()
         if reply.is_rejected:

@@ -33,8 +33,8 @@ _SERVER_FINISH_REASON = re.compile(
     r"|time.?out"
 )
 _NO_QUOTA = re.compile(r"insufficient[_ ](quota|balance|credits)|credit balance is too low", re.I)
-_CONTENT_FILTERED = re.compile(
-    r'"code":\s*"(content_filter|content_policy_violation|invalid_prompt)"'
+_CONTENT_FILTERED = re.compile(  # A gateway may relay the error as a JSON string.
+    r'"code\\?":\s*\\?"(content_filter|content_policy_violation|invalid_prompt)\\?"'
 )
 _PROMPT_REFUSALS = (
     re.compile(r"Request too large for"),  # OpenAI's 429 for one request above a limit per minute
@@ -63,6 +63,8 @@ class Completion(NamedTuple):
         prompt_tokens: The length of the prompt, or 0 if the server did not report it.
         is_rejected: Whether the server refused the request or sent an oversized reply, for a reason
             that may be either the prompt or the configuration.
+        may_pass: Whether the rejection is an unexplained 400, which gateways give to some valid
+            requests.
         is_cut_off: Whether the reply reached the token limit.
         is_abandoned: Whether the reply did not end in time, although the server answered others.
         is_unexplained: Whether it ended for a reason that may be either the prompt or the server.
@@ -79,6 +81,7 @@ class Completion(NamedTuple):
     is_abandoned: bool = False
     is_unexplained: bool = False
     message_hash: int = 0
+    may_pass: bool = False
 
 
 def read_completion(body: str, quote: Callable[[str], str]) -> tuple[Completion, Any]:
