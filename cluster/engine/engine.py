@@ -44,7 +44,7 @@ from cluster.engine.encoding.ambiguities import warn_about_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder, PairEncoder
 from cluster.engine.encoding.trained_padding import TrainedPadding, resolve_trained_padding
 from cluster.engine.execution_plan import select_execution_plan
-from cluster.engine.footprint import make_limit_error, require_weights_fit
+from cluster.engine.footprint import is_below_default_limit, make_limit_error, require_weights_fit
 from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.heads.heads import HeadReader
 from cluster.engine.host_memory import HostMemory, list_tensors, release_cuda_cache
@@ -222,28 +222,35 @@ class Engine:
 
     @classmethod
     def _load_within(cls, limit: MemoryLimit, config: EngineConfig) -> Engine:
-        """Load the model, and prove that the limit changes neither its plan nor what it accepts."""
+        """Load the model, and prove that the limit changes neither its plan nor what it accepts.
+
+        The one exception is a hybrid model, which scores one chat at a time if only that fits.
+        """
         require_weights_fit(config)
-        result = cls._try_within(limit, config, True)
-        if isinstance(result, str) and config.numerics != "reference":
-            text_config = load_config(config).get_text_config()
-            if has_delta_layers(text_config):  # One chat at a time may still fit.
+        result = cls._try_within(limit, config)
+        if isinstance(result, str) and _packs_recurrent_layers(config):
+            if not is_below_default_limit(config):  # Another process may have taken the memory.
                 release_cuda_cache()
-                unpacked = cls._try_within(limit, config, False)
+                result = cls._try_within(limit, config)
+            if isinstance(result, str):
+                release_cuda_cache()
+                unpacked = cls._try_within(limit, config, lacks_memory_to_scan=True)
                 result = result if isinstance(unpacked, str) else unpacked
         if isinstance(result, str):
             raise make_limit_error(config, result)
         return result
 
     @classmethod
-    def _try_within(cls, limit: MemoryLimit, config: EngineConfig, scans: bool) -> Engine | str:
+    def _try_within(
+        cls, limit: MemoryLimit, config: EngineConfig, lacks_memory_to_scan: bool = False
+    ) -> Engine | str:
         """Return the loaded engine, or what does not fit `limit`."""
         limit.enforce()
         device = resolve_device(config.device)
         shortage = "its load-time checks"
         n_failed = count_failed_allocations(device)
         try:
-            engine = cls._load(config, scans)
+            engine = cls._load(config, lacks_memory_to_scan)
             is_complete = count_failed_allocations(device) == n_failed
             if is_complete:
                 shortage = engine._fill(limit)
@@ -275,7 +282,7 @@ class Engine:
             cache.resize(cache.max_bytes // 2)
 
     @classmethod
-    def _load(cls, config: EngineConfig, scans: bool = True) -> Engine:
+    def _load(cls, config: EngineConfig, lacks_memory_to_scan: bool = False) -> Engine:
         config = resolve_load_dtype(pin(config))
         require_loadable(config)
         plan_memory(config)  # Rejects a model that cannot fit before it is downloaded.
@@ -292,7 +299,7 @@ class Engine:
             model = load_sharded(config, encoder.max_tokens)
         else:
             model = PackedRewardModel.load(config, memory.upcast_per_layer)
-            model.lacks_memory_to_scan = not scans
+            model.lacks_memory_to_scan = lacks_memory_to_scan
         if is_headless(config):
             engine = cls(model, encoder, config)
             engine.info = replace(engine.info, headless=True)
@@ -356,6 +363,22 @@ class Engine:
             raise
 
     def _with_adapters_within(self, limit: MemoryLimit, config: EngineConfig) -> Engine:
+        """Load the adapters. Those of a hybrid model stay unpacked if a low limit requires it."""
+        model = self.model
+        may_unpack = model.recurrent_layers and not model.lacks_memory_to_scan
+        try:
+            return self._fit_adapters(limit, config)
+        except ModelRefused:
+            # A default limit grows for adapters instead.
+            if not may_unpack or not is_below_default_limit(replace(config, adapters={})):
+                raise
+        model.lacks_memory_to_scan = True
+        try:
+            return self._fit_adapters(limit, config)
+        finally:
+            model.lacks_memory_to_scan = False
+
+    def _fit_adapters(self, limit: MemoryLimit, config: EngineConfig) -> Engine:
         n_failed = count_failed_allocations(self.model.device)
         engine = self._with_adapters(config, config.max_memory_gib)
         is_complete = count_failed_allocations(self.model.device) == n_failed
@@ -688,6 +711,11 @@ class Engine:
     def prompt_stats(self) -> PromptCacheStats:
         """The size of the prefix cache, and its hits and misses since the model was loaded."""
         return self.prefix_cache.stats
+
+
+def _packs_recurrent_layers(config: EngineConfig) -> bool:
+    text_config = load_config(config).get_text_config()
+    return config.numerics != "reference" and has_delta_layers(text_config)
 
 
 def _reject_conflicts(config: EngineConfig) -> None:

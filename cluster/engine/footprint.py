@@ -16,6 +16,7 @@ from typing import Any
 from cluster.config import EngineConfig, find_conflicts
 from cluster.engine.attention.varlen import CASCADE_DEPTH
 from cluster.engine.checkpoint import load_config, resolve_load_dtype
+from cluster.engine.checkpoint.formats import is_gemma4
 from cluster.engine.device import resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.loading.activations import (
@@ -114,8 +115,9 @@ class _Model:
         """Return the memory of the self-checks' copy of the first layers."""
         types = list(getattr(self.text, "layer_types", None) or ())
         n_layers = max([2, *(types.index(each) + 1 for each in types)])
-        if self.text.model_type.startswith("gemma4"):  # Layers own, store or reuse their keys.
-            n_layers = len(set(types)) * (3 if self.text.num_kv_shared_layers else 1)
+        if is_gemma4(self.text):  # Layers own, store or reuse their keys.
+            shares_keys = getattr(self.text, "num_kv_shared_layers", 0)
+            n_layers = len(set(types)) * (3 if shares_keys else 1)
         if is_fused and get_itemsize(config) == 2 and not config.quantization:
             return 2 * n_layers * self.n_per_layer + 128 * MIB  # It is merged in 16 bits.
         return int(4 * (n_layers + 0.5) * self.n_per_layer)
@@ -135,6 +137,10 @@ class _Model:
 def estimate_footprint_gib(config: EngineConfig) -> float:
     """Return a limit per GPU that fits the self-checks, a full batch and the longest chat."""
     return _Model.read(config).estimate_gib(config)
+
+
+def is_below_default_limit(config: EngineConfig) -> bool:
+    return (config.max_memory_gib or math.inf) < estimate_footprint_gib(config)
 
 
 def estimate_max_tokens_saving_gib(config: EngineConfig) -> float:

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from cluster.engine.checkpoint.formats import list_layer_sizes
 from cluster.engine.fp8 import ALIGNMENT, Fp8Linear, find_quantizable_paths
 from cluster.errors import ModelRefused
 
@@ -58,7 +59,7 @@ def plan_shards(module: Any, n_ranks: int, fp8: bool = False) -> dict[nn.Linear,
             "for this architecture. Set tensor_parallel to 1"
         )
     counted = ("num_attention_heads", "num_key_value_heads", "hidden_size")
-    sizes = [(what, getattr(config, what, None) or 0) for what in counted]
+    sizes = [(what, size) for what in counted for size in list_layer_sizes(config, what)]
     sizes += [("the width of a layer", part.weight.shape[dim]) for part, dim in dims.items()]
     for what, size in sizes:
         if size % n_ranks:

@@ -1,6 +1,7 @@
 """The default limit on a shared GPU is the weights plus one batch, and a model loads under it."""
 
 import re
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -21,6 +22,7 @@ from cluster import EngineConfig
 from cluster.engine.engine import Engine
 from cluster.engine.footprint import describe_max_tokens_saving, estimate_footprint_gib
 from cluster.engine.host_memory import release_cuda_cache
+from cluster.engine.model.model import PackedRewardModel
 from cluster.errors import ModelRefused
 
 pytestmark = [pytest.mark.cards("H100"), pytest.mark.usefixtures("_unlimited")]
@@ -104,6 +106,18 @@ def test_a_model_loads_under_its_default_limit(tmp_path, case):
     rewards(engine, unrelated(engine.info.max_tokens))
     assert engine.info.not_packed == ""
     assert get_variable("peak_bytes").value / GIB <= config.max_memory_gib
+
+
+def test_a_passing_shortage_does_not_leave_a_hybrid_unpacked(tmp_path, monkeypatch):
+    def load_once_without_memory(*args, original=PackedRewardModel.load):
+        monkeypatch.undo()
+        with suppress(torch.OutOfMemoryError):
+            torch.empty(2**40, dtype=torch.uint8, device="cuda")
+        return original(*args)
+
+    config = configure(tmp_path, QWEN35_9B | {"num_hidden_layers": 4}, SMALL)
+    monkeypatch.setattr(PackedRewardModel, "load", load_once_without_memory)
+    assert Engine.load(config).info.forward == "packed"
 
 
 def test_a_hybrid_whose_batches_exceed_the_limit_scores_one_chat_at_a_time(tmp_path):

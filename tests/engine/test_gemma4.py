@@ -5,6 +5,7 @@ import pytest
 import torch
 from support.architectures import (
     GEMMA4_EXPERTS,
+    GEMMA4_KEYS_AS_VALUES,
     GEMMA4_SHARED_KEYS,
     GEMMA4_TOWERS,
     save_random,
@@ -19,8 +20,10 @@ from cluster.errors import ModelRefused
 from cluster.rlhf.training.model import _make_trainable
 
 LOW_CAP = {"final_logit_softcapping": 0.5}
+UNIFIED = {k: v for k, v in GEMMA4_KEYS_AS_VALUES.items() if k != "hidden_size_per_layer_input"}
 VARIANTS = {
     "shared keys": ("Gemma4Config", GEMMA4_TOWERS | {"text_config": GEMMA4_SHARED_KEYS | LOW_CAP}),
+    "unified": ("Gemma4UnifiedTextConfig", UNIFIED | LOW_CAP),
     "experts": ("Gemma4TextConfig", GEMMA4_EXPERTS | LOW_CAP),
 }
 

@@ -61,6 +61,7 @@ GEMMA4_TOWERS = {
     "vision_config": SMALL | {"head_dim": 8, "position_embedding_size": 16},
     "audio_config": {"hidden_size": 32, "num_hidden_layers": 1, "output_proj_dims": 32},
 }
+UNSCALED_ATTENTION = ("Gemma4TextAttention", "Gemma4UnifiedTextAttention")
 REACHES_CAP = {"query_pre_attn_scalar": 1, "initializer_range": 0.5}
 """Gives Gemma's attention scores a deviation of about 20, so that they reach the published cap."""
 
@@ -93,7 +94,7 @@ def adjust_initial_weights(model):
             part.dt_bias.copy_(torch.linspace(-7, -1, len(part.dt_bias)))
             part.conv1d.weight.normal_(0, 0.5)
             part.norm.weight.normal_(1, 0.2)
-        elif type(part).__name__ == "Gemma4TextAttention":  # It does not scale its scores.
+        elif type(part).__name__ in UNSCALED_ATTENTION:
             part.q_norm.weight.fill_(part.head_dim**-0.5)
     return model
 

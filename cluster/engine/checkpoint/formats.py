@@ -26,7 +26,7 @@ DEQUANTIZED_METHODS = ("fp8", "compressed-tensors", "mxfp4")
 VLLM_METHODS = ("gptq", "awq")
 """Quantization methods that only `replica.backend: vllm` serves."""
 RECURRENT_LAYERS = frozenset({"linear_attention", "mamba", "conv", "hybrid"})
-"""The layer types of hybrid models, which the engine cannot pack into one forward pass."""
+"""The layer types of hybrid models that keep a state instead of attending."""
 GLOBAL_LAYER_SIZES = {
     "head_dim": "global_head_dim",
     "num_key_value_heads": "num_global_key_value_heads",
@@ -95,6 +95,10 @@ def list_layer_sizes(text_config: Any, name: str) -> set[int]:
     if not is_uneven and name in GLOBAL_LAYER_SIZES:
         sizes.append(getattr(text_config, GLOBAL_LAYER_SIZES[name], None))
     return {size for size in sizes if isinstance(size, int) and size}
+
+
+def is_gemma4(model_config: Any) -> bool:
+    return str(model_config.model_type).startswith("gemma4")
 
 
 def is_hybrid(model_config: Any) -> bool:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from transformers.integrations.moe import ExpertsInterface
 
-from cluster.engine.checkpoint.formats import get_text_model
+from cluster.engine.checkpoint.formats import get_text_model, has_delta_layers, is_gemma4
 from cluster.engine.invariance.probing import find_invariant_cpu_sizes
 from cluster.engine.invariance.weight_layout import list_linear_layers
 from cluster.engine.padding import round_up_to_bucket
@@ -62,7 +62,8 @@ def _pad_experts_to(module: Any, sizes: tuple[int, ...]) -> None:
         part.row_counts = sizes
     # Transformers ignores the call on a classifier that it does not define itself. Other such
     # families stay unpadded, and so unbatched, because padding would change their released bits.
-    is_text_padded = module.config.model_type.startswith(("gemma4", "qwen3_5"))
+    text_config = module.config.get_text_config()
+    is_text_padded = is_gemma4(text_config) or has_delta_layers(text_config)
     owner = get_text_model(module) if is_text_padded else module
     owner.set_experts_implementation(IMPLEMENTATION)
 

@@ -10,7 +10,7 @@ import torch
 from cluster.config import EngineConfig
 from cluster.engine.attention import blockwise, resolve_backend, varlen
 from cluster.engine.checkpoint import resolve_load_dtype
-from cluster.engine.checkpoint.formats import has_delta_layers, list_layer_sizes
+from cluster.engine.checkpoint.formats import has_delta_layers, is_gemma4, list_layer_sizes
 from cluster.engine.checkpoint.model_files import find_base_model, has_bundled_adapter
 from cluster.engine.device import compute_dtype
 from cluster.engine.invariance.probing import GPU_ANCHOR_ROWS, GPU_ROW_STEP
@@ -21,8 +21,8 @@ MERGED_ROWS = 5 * varlen.CASCADE_DEPTH
 """The most queries of one chat whose earlier keys fit one piece of cascade attention."""
 PER_LAYER_COPIES = 6
 """The peak while Gemma 4 normalizes its per-layer inputs in float32, relative to their size."""
-SCAN_COPIES = 15
-"""The float32 tensors of its values' size that Transformers' scan holds at once."""
+SCAN_COPIES = 16
+"""The float32 tensors of its values' size that Transformers' scan needs room for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,9 +73,8 @@ def _count_routes(text: Any) -> int:
 
 def _count_per_layer_inputs(text: Any) -> int:
     """Return the values per token of Gemma 4's per-layer inputs."""
-    if not text.model_type.startswith("gemma4"):
-        return 0
-    return int(PER_LAYER_COPIES * text.num_hidden_layers * text.hidden_size_per_layer_input)
+    size = getattr(text, "hidden_size_per_layer_input", 0) if is_gemma4(text) else 0
+    return int(PER_LAYER_COPIES * text.num_hidden_layers * size) if size else 0
 
 
 def _count_scan_bytes(config: EngineConfig, text: Any) -> int:
@@ -96,7 +95,7 @@ def estimate_chat_bytes(config: EngineConfig, text: Any, n_tokens: int, is_fused
     else:
         mlp = FRAGMENTATION * estimate_activation_bytes(config, text, n_tokens)
     attention = scale * _count_attention_values(config, widths, n_tokens) / config.tensor_parallel
-    scan = FRAGMENTATION * n_tokens * _count_scan_bytes(config, text)
+    scan = n_tokens * _count_scan_bytes(config, text)
     return int(max(mlp, attention, scan))
 
 
