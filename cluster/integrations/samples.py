@@ -77,7 +77,8 @@ def build_conversation(prompt: Any, completion: Any) -> Conversation:
         return before, ""
     has_turn = any(message["role"] in ("assistant", "model") for message in after)
     if not has_turn and any(message["role"] == "assistant" for message in before):
-        return [*before, *after, {"role": "assistant", "content": ""}]  # The same applies.
+        empty: Message = {"role": "assistant", "content": ""}
+        return [*before, *after, empty]  # Otherwise a judge would rate the prompt's turn.
     return [*append_response(before, after[0]), *after[1:]]
 
 

@@ -14,7 +14,8 @@ SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "pages" / "architect
 DOCUMENTED = {name: result[0] for name, result in SCRIPT["read_results"]().items()}
 """How each variant is scored in float32 on the newest Transformers."""
 VARIANTS = {name: v for name, v in SCRIPT["VARIANTS"].items() if hasattr(transformers, v[0])}
-del VARIANTS["qwen3_5_with_vision"]  # This Transformers cannot build its classifier.
+# This Transformers cannot build their classifiers.
+del VARIANTS["qwen3_5_with_vision"], VARIANTS["gemma4_with_towers"]
 NOT_PACKED = ("diffllama", "gptj") if transformers.__version__.startswith("5.5.") else ()
 """These do not use `AttentionInterface` yet. The `release` stage runs this file on the newest."""
 

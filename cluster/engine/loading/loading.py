@@ -87,6 +87,13 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
             )
     except (OSError, ValueError, RuntimeError, ImportError) as error:
         raise ModelRefused(f"cannot load model {full_model.model!r}: {error}") from error
+    except AttributeError as error:
+        if model_config.get_text_config() is model_config:
+            raise
+        raise ModelRefused(
+            f"cannot load model {full_model.model!r}: this version of Transformers cannot build a "
+            f"classifier with its towers ({error}); run: pip install --upgrade transformers"
+        ) from error
     if not is_encoder(config) and not hasattr(module, "score"):
         raise ModelRefused(
             f"cannot load {config.model!r} ({model_config.model_type}): it is neither a decoder "
