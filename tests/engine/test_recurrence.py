@@ -19,6 +19,7 @@ from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.native import has_features
 from cluster.engine.recurrence import chunked, delta_rules, native, pieces
 from cluster.engine.self_checks import reduced_model
+from cluster.serving.control.weight_chunks import pack_into_chunks
 
 LONG = DELTA_NET | {"max_position_embeddings": 1024}
 EXACT = {"dtype": "float32"}
@@ -122,6 +123,20 @@ def test_a_kernel_that_cannot_be_compiled_leaves_the_torch_scan(hybrid, monkeypa
     assert any(
         "native scan is not used" in line and "no compiler" in line for line in info.fallbacks
     )
+
+
+def test_the_scan_follows_an_update_of_its_weights(hybrid, tmp_path):
+    engine = load_engine(hybrid, numerics="fast", **EXACT)
+    chats = group(2, prompt=100)
+    before = rewards(engine, chats)
+    model = AutoModelForSequenceClassification.from_pretrained(hybrid).requires_grad_(False)
+    for weight in model.model.layers[0].linear_attn.parameters():
+        weight.add_(0.1)
+    model.save_pretrained(tmp_path)
+    for chunk in pack_into_chunks(model.state_dict()):
+        engine.load_weights(chunk, "v2")
+    assert rewards(engine, chats) == pytest.approx(plain_rewards(tmp_path, chats), abs=1e-4)
+    assert rewards(engine, chats) != pytest.approx(before, abs=1e-2)
 
 
 def test_training_keeps_the_transformers_forward_pass(hybrid):
