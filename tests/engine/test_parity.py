@@ -91,7 +91,7 @@ def test_chats_that_the_model_rejects_are_listed_as_skipped(config, tmp_path):
 
 @pytest.mark.thorough
 def test_the_report_explains_a_skipped_comparison_and_the_fallback(config, monkeypatch):
-    monkeypatch.setattr(self_checks.packing, "count_layers", lambda module: 3)
+    monkeypatch.setattr(self_checks.packing, "count_running_layers", lambda module: 3)
     monkeypatch.setattr(parity, "read_free_bytes", lambda _: 0)
     result = verify(replace(config, numerics="invariant"))
     assert result.passed
