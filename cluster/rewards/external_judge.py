@@ -152,7 +152,7 @@ class ExternalBackend:
     ) -> float | NoVerdict | Completion:
         """Ask the judge until a reply contains a verdict, at most `judge.attempts` times.
 
-        An unexplained 400 ends that after `n_tries` requests, if given.
+        Unexplained 400s count separately, up to `n_tries` or else the same number.
 
         Returns:
             The reward, the reason why no reply contains a verdict, or the server's rejection.
@@ -162,10 +162,13 @@ class ExternalBackend:
         """
         was_unexplained = False
         previous = None
+        tries_left = n_tries or self._config.attempts
         for n_attempts in range(1, self._config.attempts + 1):
             completion = await self._endless.send_until_ended(prompt, is_control)
-            if completion.may_pass and n_attempts < (n_tries or self._config.attempts):
-                continue  # There is no pause, so that a setting that is always rejected fails soon.
+            # There is no pause, so that a setting that is always rejected fails soon.
+            while completion.may_pass and tries_left > 1:
+                tries_left -= 1
+                completion = await self._endless.send_until_ended(prompt, is_control)
             if completion.is_rejected:
                 return completion
             if completion.is_abandoned:

@@ -51,6 +51,14 @@ def test_the_end_of_a_series_of_400s_blames_no_sample(seconds):
     assert server.n_rejected
 
 
+def test_a_400_does_not_use_up_an_attempt_for_a_verdict():
+    replies = [UNEXPLAINED, reply("Hm."), reply("Well.")]
+    server = SimulatedJudge(answer=lambda _, i: i == 0 and replies and replies.pop(0))
+
+    assert server.score(8) == {}
+    assert replies == []
+
+
 def test_a_control_is_also_tried_again():
     control = -1
     server = RejectingJudge(UNEXPLAINED, numbers=(0, control), n_times=3)
