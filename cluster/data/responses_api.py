@@ -44,7 +44,7 @@ def add_item(messages: list[Any], item: Mapping[str, Any]) -> None:
 def end_in_reasoning(messages: list[Any]) -> None:
     """Add the empty response of an output that was cut off in reasoning without any text."""
     last = messages[-1] if messages else None
-    if isinstance(last, Mapping) and last.get("role") != "assistant":
+    if isinstance(last, Mapping) and last.get("role") in ("user", "tool", "system", "developer"):
         messages.append({"role": "assistant", "content": ""})
 
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from cluster.data.conversation import append_response, make_user_message
+from cluster.data.conversation import append_response, make_user_message, normalize_role
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.limits import MAX_NESTING, is_too_deep
 from cluster.data.media import MEDIA_KEYS
@@ -75,11 +75,14 @@ def build_conversation(prompt: Any, completion: Any) -> Conversation:
         return before, after[0]["content"]
     if not after:  # Otherwise the prompt itself would be scored.
         return before, ""
-    has_turn = any(message["role"] in ("assistant", "model") for message in after)
-    if not has_turn and any(message["role"] == "assistant" for message in before):
+    if not _has_assistant_turn(after) and _has_assistant_turn(before):
         empty: Message = {"role": "assistant", "content": ""}
         return [*before, *after, empty]  # Otherwise a judge would rate the prompt's turn.
     return [*append_response(before, after[0]), *after[1:]]
+
+
+def _has_assistant_turn(messages: Iterable[Message]) -> bool:
+    return any(normalize_role(message["role"]) == "assistant" for message in messages)
 
 
 def add_tools(conversation: Conversation, tools: Any) -> Conversation:

@@ -172,6 +172,12 @@ async def test_a_completion_without_an_assistant_turn_does_not_rate_the_prompt(c
     assert read_block(prompt, "response") == ""
 
 
+@pytest.mark.parametrize("role", ["ai", "model"])
+def test_a_completion_under_another_name_of_the_assistant_gets_no_empty_turn(role):
+    chat = build_conversation([TASK, REPLY, THANKS], [user("Welcome.", role=role)])
+    assert chat[-1]["content"] == "Welcome."
+
+
 async def test_a_users_prompt_keeps_its_empty_response_and_the_reasoning_in_chat():
     chat = [TASK, answer("<think>Hm.</think>No."), THANKS]
     [prompt] = await ask([chat], prompt=OWN_PROMPT)
