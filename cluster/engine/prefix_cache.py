@@ -273,9 +273,12 @@ class CachedForward:
             query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
         ) -> Tensor:
             n_kv, n_rows, size = key_KTD.shape
-            # A recurrent layer's keys and values have one head each, of different sizes.
-            axis = 1 if layer.recurrence is None else 2
-            shape = (2 * n_kv, size) if axis == 1 else (n_kv, size + value_KTD.shape[2])
+            if layer.recurrence is None:
+                axis = 1
+                shape = 2 * n_kv, size
+            else:  # Its keys and values have one head each, of different sizes.
+                axis = 2
+                shape = n_kv, size + value_KTD.shape[2]
             self.layout[layer.layer] = SlotFormat(shape, key_KTD.dtype, key_KTD.device)
             if not n_read and not n_written:
                 return attend(query_HTD, key_KTD, value_KTD, layer)

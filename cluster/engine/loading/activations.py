@@ -73,8 +73,10 @@ def _count_routes(text: Any) -> int:
 
 def _count_per_layer_inputs(text: Any) -> int:
     """Return the values per token of Gemma 4's per-layer inputs."""
-    size = getattr(text, "hidden_size_per_layer_input", 0) if is_gemma4(text) else 0
-    return int(PER_LAYER_COPIES * text.num_hidden_layers * size) if size else 0
+    if not is_gemma4(text):
+        return 0
+    size = getattr(text, "hidden_size_per_layer_input", None) or 0
+    return int(PER_LAYER_COPIES * text.num_hidden_layers * size)
 
 
 def _count_scan_bytes(config: EngineConfig, text: Any) -> int:

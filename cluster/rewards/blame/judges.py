@@ -86,7 +86,9 @@ class JudgeBlame:
                 return rejection
             error = await self._blame_rejection(prompt, verdict.excerpt)
             has_last_try = verdict.may_pass and self._attempts > 1
-            return await self.judge(prompt, error) if error.sample_fault and has_last_try else error
+            if error.sample_fault and has_last_try:
+                return await self.judge(prompt, rejection=error)
+            return error
         if isinstance(verdict, NoVerdict):
             error = await self._blame_missing_verdict(prompt, verdict)
             if verdict.must_recur and error.sample_fault:
