@@ -152,12 +152,12 @@ class CallState:
         with self._lock:
             self._accepted.append(polling)
 
-    def pop_tokens(self) -> set[str]:
+    def pop_tokens(self) -> list[str]:
         """Return the tokens of the requests that the service is working on, each only once."""
         with self._lock:
-            tokens = {polling.token for polling in self._accepted}
+            tokens = dict.fromkeys(polling.token for polling in self._accepted)
             self._accepted.clear()
-            return tokens - {""}
+            return [token for token in tokens if token]
 
     def _requeue_outdated(self) -> float:
         """Repeat the requests whose versions are not the latest, and return the pause before."""
