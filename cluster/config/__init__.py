@@ -7,6 +7,7 @@ Field annotations carry the bounds, which `cluster.config.loader` enforces when 
 
 from __future__ import annotations
 
+import copyreg
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
@@ -268,6 +269,10 @@ class TransformConfig(Stored):
     `squares` (the sum of squared deviations)."""
 
 
+_UNSET_BODY_TIMEOUT_S = 30.0
+"""Its identity tells the default from a user's 30."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpConfig(Stored):
     """Settings of the HTTP ingress. The host and port are set in Serve's `http_options`."""
@@ -282,12 +287,12 @@ class HttpConfig(Stored):
     """Allow serving without API keys on an address that other machines can reach."""
     max_body_bytes: Count = 8 * 2**20
     """Maximum size of a request body in bytes."""
-    body_timeout_s: Positive = 30.0
-    """Timeout in seconds for uploading a request body, without the time that it waits inside the
-    service. Slower requests get 408."""
+    body_timeout_s: Positive = _UNSET_BODY_TIMEOUT_S
+    """Seconds by which the upload of a request body may fall behind 1 kB/s, before it gets 408. If
+    you set this, it limits the whole upload, at any rate. Time inside the service is left out."""
     max_slow_bodies: Count = 128
-    """Maximum number of concurrent uploads that take longer than 1 s. If there are more, the
-    oldest gets 408."""
+    """Maximum number of concurrent uploads that have fallen 1 s behind 1 kB/s. If there are more,
+    the oldest gets 408."""
     max_requests: Count = 1000
     """Maximum number of requests in flight; further ones get 429. Health probes are never rejected.
     """
@@ -324,6 +329,19 @@ class HttpConfig(Stored):
     """File with one admin key per line. By default, they are read from REWARD_CLUSTER_ADMIN_KEYS
     (comma-separated). If there are admin keys, `/sleep` and `/wake_up` require one. Admin keys are
     also accepted for scoring."""
+
+    @property
+    def limits_whole_upload(self) -> bool:
+        """Whether `body_timeout_s` has been set, so that it also ends an upload that is moving."""
+        return self.body_timeout_s is not _UNSET_BODY_TIMEOUT_S
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        if not self.limits_whole_upload:
+            del values[
+                "body_timeout_s"
+            ]  # It is then restored as the default, which keeps it unset.
+        return copyreg.__newobj__, (type(self),), (None, values)  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,11 +12,9 @@ from fastapi import Request
 from starlette.requests import ClientDisconnect
 
 from cluster.config import HttpConfig
-from cluster.errors import Cancelled, InvalidInput, NotReady, Overloaded, TooLong, TooSlow
+from cluster.errors import Cancelled, InvalidInput, NotReady, Overloaded, TooLong
 from cluster.serving.http.upload_timer import Ping, UploadTimer
 
-MAX_BUFFERED_BODIES = 32
-"""Limit on the total size of unfinished uploads, as a multiple of `max_body_bytes`."""
 KEEP_TURN_S = 4.0
 """Seconds for which room is reserved for a rejected request. It is asked to retry after one."""
 MAX_TICKETS = 10_000
@@ -28,14 +26,13 @@ class BodyReader:
     def __init__(self, config: HttpConfig, ping_proxies: Ping | None = None) -> None:
         self._config = config
         self._timer = UploadTimer(config, ping_proxies)
-        self._buffered_bytes = 0
 
     async def read(self, request: Request) -> bytes:
         """Read the request body.
 
         Raises:
             TooLong: The body exceeds `max_body_bytes`. This is raised as early as possible.
-            TooSlow: The upload timed out.
+            TooSlow: The upload stalled, or was dropped to make room.
             Overloaded: Too much data is already being uploaded.
             InvalidInput: The body is compressed, and so could expand beyond the limits.
         """
@@ -51,32 +48,15 @@ class BodyReader:
             raise _make_body_size_error(max_bytes)
         body = bytearray()
         try:
-            async with self._timer.watch():
+            async with self._timer.watch() as add_bytes:
                 async for chunk in request.stream():
                     if len(body) + len(chunk) > max_bytes:
                         raise _make_body_size_error(max_bytes)
-                    self._reserve_buffer(len(chunk))
+                    add_bytes(len(chunk))
                     body += chunk
         except ClientDisconnect:
             raise Cancelled("the client disconnected before its request was read") from None
-        except TimeoutError:
-            seconds = self._config.body_timeout_s
-            raise TooSlow(
-                f"the upload of the request body was too slow: it took over {seconds:g} s, or was "
-                f"dropped to make room for {self._config.max_slow_bodies} newer slow uploads; send "
-                "the request again without pauses"
-            ) from None
-        finally:
-            self._buffered_bytes -= len(body)
         return bytes(body)
-
-    def _reserve_buffer(self, n_bytes: int) -> None:
-        self._buffered_bytes += n_bytes
-        if self._buffered_bytes > MAX_BUFFERED_BODIES * self._config.max_body_bytes:
-            self._buffered_bytes -= n_bytes
-            raise Overloaded(
-                "too many request bodies are being uploaded at once; retry later", retry_after_s=1.0
-            )
 
 
 def _make_body_size_error(max_bytes: int) -> TooLong:

@@ -21,11 +21,12 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.types import Message, Receive, Scope, Send
 
 from cluster.config import HttpConfig
-from cluster.errors import ConfigError, NotReady, TooSlow
+from cluster.errors import ConfigError, NotReady, Overloaded, TooSlow
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.http.errors import REQUEST_ID_HEADER, read_or_create_request_id
 from cluster.serving.http.proxy_errors import ProxyErrors, make_gateway_response
+from cluster.serving.http.upload_timer import UploadTimer
 from cluster.serving.jobs.peers import Peers
 from cluster.serving.names import INGRESS
 from cluster.serving.runtime.job_entry import JobEntry
@@ -57,6 +58,8 @@ class Gateway:
         self._credentials = f"Bearer {key}".encode()
         self._ingresses = {app: AppHandle(app, INGRESS) for app in configs}
         self._peers = Peers()
+        # A busy trainer can pause on any number of connections, and strangers' bodies are not read.
+        self._timers = {app: UploadTimer(each, has_slots=False) for app, each in configs.items()}
 
     @contextmanager
     def serving(self, listener: socket.socket) -> Iterator[None]:
@@ -89,7 +92,7 @@ class Gateway:
         request_id = read_or_create_request_id(request.headers)
         try:
             messages = await self._forward(request, app, root)
-        except TooSlow as error:
+        except (TooSlow, Overloaded) as error:
             await make_gateway_response(error, scope, request_id)(scope, receive, send)
             return
         except (ClientDisconnect, TimeoutError, NotReady, RayError, RayServeException):
@@ -109,7 +112,7 @@ class Gateway:
         may_score = config.open_to_network or hmac.compare_digest(
             b"Bearer " + key, self._credentials
         )
-        body = await _read_body(request, config) if may_score else b""
+        body = await self._read_body(request, app) if may_score else b""
         scope = {name: request[name] for name in FORWARDED}
         async with self._ingresses[app].open_call() as handle:
             ingress: Any = handle
@@ -127,6 +130,17 @@ class Gateway:
                 response.cancel()
                 response.add_done_callback(_discard_error)
 
+    async def _read_body(self, request: Request, app: str) -> bytes:
+        """Return the body, or enough of it for the Ingress to find it too long."""
+        body = bytearray()
+        async with self._timers[app].watch() as add_bytes:
+            async for chunk in request.stream():
+                add_bytes(len(chunk))
+                body += chunk
+                if len(body) > self._configs[app].max_body_bytes:
+                    break
+        return bytes(body)
+
     async def _is_own_user(self, request: Request) -> bool:
         """Return whether the user sent this request, rather than a website in their browser."""
         host = request.headers.get("host", "").lower()
@@ -136,23 +150,6 @@ class Gateway:
         if request.headers.get("origin", own_url) != own_url or request.client is None:
             return False
         return await self._peers.is_own_user(request.client, request["server"])
-
-
-async def _read_body(request: Request, config: HttpConfig) -> bytes:
-    """Return the body, or enough of it for the Ingress to find it too long."""
-    body = bytearray()
-    try:
-        async with asyncio.timeout(config.body_timeout_s):
-            async for chunk in request.stream():
-                body += chunk
-                if len(body) > config.max_body_bytes:
-                    break
-    except TimeoutError:
-        raise TooSlow(
-            f"the upload of the request body took over {config.body_timeout_s:g} s; send smaller "
-            "requests, or raise http.body_timeout_s"
-        ) from None
-    return bytes(body)
 
 
 def _discard_error(response: asyncio.Future[Any]) -> None:

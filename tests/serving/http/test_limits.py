@@ -2,19 +2,27 @@
 
 import asyncio
 import json
+import pickle
 import subprocess
 import sys
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
 
 from cluster.config import HttpConfig
-from cluster.errors import Overloaded
+from cluster.config.loader import parse_config
+from cluster.errors import NotReady, Overloaded
+from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.http.app import build_http_app
 from cluster.serving.http.limits import KEEP_TURN_S, RequestLimit
+from cluster.serving.http.proxy_errors import ProxyErrors
+from cluster.serving.http.upload_timer import MAX_BUFFERED_BODIES
+from cluster.serving.jobs.gateway import Gateway
 
 BODY = b'{"conversations": [{"ids": [1, 2, 3, 4]}]}'
 FULL = {"max_body_bytes": len(BODY)}
@@ -47,6 +55,83 @@ async def test_unfinished_uploads_are_bounded(virtual_time, http_app, settings, 
     transport = httpx.ASGITransport(http_app(max_slow_bodies=2, **settings))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         assert await asyncio.gather(*(upload(start, end) for start, end, _ in uploads)) == uploads
+
+
+@pytest.fixture(params=["Ingress", "job's gateway"])
+def open_reader(request, scorer, monkeypatch):
+    """Return a function that opens a server. It returns one that uploads, for the outcome."""
+
+    def refuse_call(_):
+        raise NotReady("the gateway has read the whole body")
+
+    def open_reader(config):
+        app = build_http_app(scorer, config)
+        if request.param == "job's gateway":
+            monkeypatch.setattr(AppHandle, "open_call", refuse_call)
+            app = ProxyErrors(Gateway(SimpleNamespace(name="job"), {"job": config}, "key"))
+        headers = {"Authorization": "Bearer key"}
+        client = httpx.AsyncClient(transport=httpx.ASGITransport(app), headers=headers)
+
+        async def upload(body):
+            response = await client.post("http://localhost/v1/score", content=body)
+            code = response.json().get("error", {}).get("code", "read")
+            return "read" if code == "not_ready" else code
+
+        return upload
+
+    return open_reader
+
+
+async def send_slowly(bytes_per_s, seconds, n_first_bytes=0):
+    yield BODY + b" " * n_first_bytes
+    for _ in range(2 * seconds):
+        await asyncio.sleep(0.5)
+        yield b" " * (bytes_per_s // 2)
+
+
+@pytest.mark.parametrize(
+    ("settings", "bytes_per_s", "outcome"),
+    [
+        ({}, 1100, "read"),
+        ({}, 500, "too_slow"),
+        ({}, 0, "too_slow"),
+        ({"body_timeout_s": 30}, 1100, "too_slow"),
+        ({"body_timeout_s": 30.0}, 1100, "too_slow"),
+        ({"body_timeout_s": 200}, 0, "read"),
+    ],
+)
+async def test_a_moving_upload_is_ended_only_by_a_timeout_that_was_set(
+    virtual_time, open_reader, settings, bytes_per_s, outcome
+):
+    parsed = parse_config(HttpConfig, settings)
+    upload = open_reader(pickle.loads(pickle.dumps(replace(parsed, max_items=1))))
+
+    assert await upload(send_slowly(bytes_per_s, seconds=100, n_first_bytes=10**6)) == outcome
+
+
+async def test_moving_uploads_take_no_slow_slot(virtual_time, open_reader):
+    upload = open_reader(HttpConfig(max_slow_bodies=1))
+
+    uploads = [upload(send_slowly(bytes_per_s=1100, seconds=40)) for _ in range(3)]
+
+    assert await asyncio.gather(*uploads) == ["read"] * 3
+
+
+async def test_senders_just_above_the_least_rate_cannot_lock_others_out(virtual_time, open_reader):
+    max_body_bytes = 5 * 10**6
+    upload = open_reader(HttpConfig(max_body_bytes=max_body_bytes))
+    large_body = BODY.ljust(max_body_bytes)
+    senders = []
+    for _ in range(MAX_BUFFERED_BODIES):
+        body = send_slowly(bytes_per_s=1100, seconds=60, n_first_bytes=max_body_bytes - 10**5)
+        senders.append(asyncio.create_task(upload(body)))
+        await asyncio.sleep(0.1)
+
+    assert await upload(large_body) == "overloaded"
+    await asyncio.sleep(30)
+    assert await upload(large_body) == "read"
+
+    assert await asyncio.gather(*senders) == ["too_slow"] + ["read"] * (MAX_BUFFERED_BODIES - 1)
 
 
 @pytest.mark.parametrize(("own_s", "status"), [(0, 200), (10**5, 408)])

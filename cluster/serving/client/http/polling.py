@@ -29,6 +29,8 @@ POLL_GRACE_S = 10.0
 """Seconds beyond a request's wait after which its connection counts as silent."""
 MAX_POLL_GRACE_S = 160.0
 """The limit to which that time doubles with each timeout, until a response is prompt again."""
+MIN_UPLOAD_BYTES_PER_S = 1000
+"""The least rate of an upload. Neither side times out one that keeps this rate."""
 MAX_LOSSES = 3
 """A request that was lost this often is sent without polling. A load balancer may be spreading the
 polls over separate services."""
