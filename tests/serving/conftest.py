@@ -5,6 +5,7 @@ import os
 import random
 import time
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 from support.http import FakeScorer
@@ -14,6 +15,7 @@ from cluster.config import EngineConfig, HttpConfig
 from cluster.config.loader import parse_config
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.lab.virtual_time import virtual_time
+from cluster.serving.client.http import seen_progress
 from cluster.serving.http.app import build_http_app
 from cluster.serving.telemetry.metrics import ServingMetrics
 
@@ -65,6 +67,7 @@ def _virtual_time():
     seed = int(os.environ.get("TEST_SEED", math.ceil(time.monotonic())))
     print(f"Repeat this test with TEST_SEED={seed}")
     random.seed(seed)
-    with virtual_time(start=seed + random.random()):
+    # The progress that an earlier test has seen may lie in this test's future.
+    with virtual_time(start=seed + random.random()), patch.object(seen_progress, "_by_url", {}):
         yield
     random.seed()

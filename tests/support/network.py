@@ -12,6 +12,7 @@ from support.http import made_score
 
 from cluster import AsyncHttpClient, rewards_of
 from cluster.config import HttpConfig
+from cluster.serving.client.http import seen_progress
 from cluster.serving.client.http.response import HttpResponse
 from cluster.serving.client.http.transport import HttpTransport
 from cluster.serving.http.app import build_http_app
@@ -66,6 +67,7 @@ class Network:
         self._wire = asyncio.Lock()
         self.serve()
         monkeypatch.setattr(HttpTransport, "_request", self.request)
+        monkeypatch.setattr(seen_progress, "_by_url", {})
 
     def serve(self, n_services=1, polls=True, **limits):
         """Replace the service. Several separate ones get the requests in turn."""

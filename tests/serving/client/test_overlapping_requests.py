@@ -24,6 +24,8 @@ N_REQUESTS = 4
 REQUEST_SIZE = 2
 CHATS = [(str(i), "Hello!") for i in range(N_REQUESTS * REQUEST_SIZE)]
 REWARDS = list(range(len(CHATS)))
+QUICK_POLLS_S = 10
+"""With this patience, a request is polled after a second."""
 
 
 class Service:
@@ -90,7 +92,7 @@ def test_requests_overlap_with_whole_groups_and_distinct_sample_ids(connect, ser
     results = connect(service.url).score(CHATS, groups=[*"abcdabcd"])
 
     assert rewards_of(results) == REWARDS
-    assert ["".join(each.groups) for each in service.requests] == ["aa", "bb", "cc", "dd"]
+    assert sorted("".join(each.groups) for each in service.requests) == ["aa", "bb", "cc", "dd"]
     assert len({i for each in service.requests for i in each.sample_ids}) == len(CHATS)
 
 
@@ -184,7 +186,7 @@ def test_the_error_of_one_request_cancels_the_others(connect, service, failing):
     service.get_revision = get_revision
 
     with pytest.raises(InvalidInput, match="no such reward"):
-        connect(service.url).score(CHATS)
+        connect(service.url, patience_s=QUICK_POLLS_S).score(CHATS)
 
     until(lambda: service.n_running == 0)
     assert len(service.requests) == N_REQUESTS
@@ -193,7 +195,7 @@ def test_the_error_of_one_request_cancels_the_others(connect, service, failing):
 
 async def test_cancelling_a_call_cancels_all_its_requests(service):
     service.n_awaited = N_REQUESTS + 1
-    async with AsyncHttpClient(service.url) as client:
+    async with AsyncHttpClient(service.url, patience_s=QUICK_POLLS_S) as client:
         call = asyncio.create_task(client.score(CHATS))
         await asyncio.to_thread(until, lambda: len(service.polled) == N_REQUESTS)
 
@@ -228,7 +230,7 @@ def test_a_service_with_room_for_one_request_gets_them_in_turn(connect, service,
 @pytest.mark.thorough
 @pytest.mark.parametrize("polls", [True, False])
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_bodies_leave_the_window_before_they_are_scored(service, is_async, polls):
+async def test_concurrent_large_calls_are_scored_together(service, is_async, polls):
     calls = [[(str(i), "x" * 3_000_000)] for i in range(N_REQUESTS)]
     patience_s = None if polls else 0
     client = (AsyncHttpClient if is_async else HttpClient)(service.url, patience_s=patience_s)

@@ -161,9 +161,6 @@ def read_table():
 
 @pytest.mark.parametrize("name", SITUATIONS)
 def test_the_traffic_is_as_recorded(name, monkeypatch):
-    monkeypatch.setattr("cluster.serving.client.http.seen_progress._by_url", {})
-    monkeypatch.setattr("cluster.serving.client.http.upload_window._polls_fail_until", {})
-    monkeypatch.setattr("cluster.serving.client.http.upload_window._polled_urls", set())
     with virtual_time(start=0):
         section = asyncio.run(record(name, monkeypatch))
 

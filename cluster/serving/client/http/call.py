@@ -35,9 +35,9 @@ from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client import identity
 from cluster.serving.client.http.call_state import CallState
-from cluster.serving.client.http.pacing import TOKEN_WAIT_S, Pacing
 from cluster.serving.client.http.polling import (
     MAX_POLL_GRACE_S,
+    MIN_UPLOAD_BYTES_PER_S,
     NO_RESPONSE,
     POLL_BODY,
     POLL_GRACE_S,
@@ -66,7 +66,7 @@ from cluster.serving.client.http.route_table import (
     make_unrouted_error,
 )
 from cluster.serving.client.http.seen_progress import get_progress, note_progress
-from cluster.serving.client.http.upload_window import MIN_BODY_BYTES, Stage, UploadWindow
+from cluster.serving.client.http.upload_window import MIN_BODY_BYTES, Upload, UploadWindow
 from cluster.serving.deadline import GRACE_S, check_deadline
 from cluster.serving.progress import DEFAULT_PATIENCE_S, MAX_CHECK_INTERVAL_S, Progress, StallTimer
 from cluster.serving.runtime.job_entry import raise_if_job_ended
@@ -111,8 +111,9 @@ PROXY_ERROR_BODY = b"Internal Server Error"
 """Without `proxy_errors.py`, as under `serve run`, Serve's proxy reports a dead Ingress so."""
 MAX_LOST_REQUESTS = 60
 """The retries after that error or `too_slow`. Any other server may also answer with that body."""
-LARGE_BODY_PAUSE_S = 2.5
-"""The least pause after a large body's second 429. The service reserves its room for 4 s."""
+CHECK_INTERVAL_S = 1.0
+CHUNK_BYTES = 2**17
+"""A larger body is written in chunks of this size, each of which restarts its timeout."""
 CANCEL_TIMEOUT_S = 1.0
 _PLAIN_500_MESSAGE = (
     "it returned a plain 500, so its Ingress has died or it is not a reward service"
@@ -160,8 +161,8 @@ class ScoreCall:
     pause_s: float
     _request: Request
     _n_lost: int
-    _was_rejected: bool
-    _has_branched: bool
+    _is_waiting: bool
+    _held_retry: Callable[[], None] | None
     _polling: Polling
     _timer: StallTimer
     _resend_until: float | None
@@ -182,8 +183,8 @@ class ScoreCall:
         self._on_outage = on_outage
         self._url = url
         self._clock = clock
-        self._window = window or UploadWindow(url)
-        self._overlaps = overlaps
+        self._window = window or UploadWindow()
+        self._overlaps = overlaps and retry_timeout_s != 0
         self._patience_s = retry_timeout_s
         self._retry_timeout_s = DEFAULT_TIMEOUT_S if retry_timeout_s is None else retry_timeout_s
         self._conversations = conversations
@@ -195,8 +196,8 @@ class ScoreCall:
         self._queue = self._state.queue
         if options.calls and len(self._queue) > 1:
             raise NotMergeable
-        self._pacing = Pacing(self._window, options.priority)
-        self._unrouted_s = self._sent_at = self._silent_at = 0.0
+        self._upload = Upload(lambda: None)
+        self._unrouted_s = self._sent_at = self._silent_at = self._wait_s = 0.0
         self._sent_tick = 0
         # A service from before 0.4.0 responds only when it has finished, so a request is cut short
         # once at most, and not if that could make it miss its deadline.
@@ -215,34 +216,27 @@ class ScoreCall:
             NotReady: The uploads before this one have failed for all of its patience.
         """
         left_s = math.inf if self._deadline is None else self._deadline - self._clock()
-        if self.is_finished or self._polling.token or left_s <= 0:
+        if self.is_finished or self._polling.token or self._held_retry or left_s <= 0:
             return 0.0
-        pacing = self._pacing
-        if not pacing.has_entered:
-            n_bytes = self._queue.count_bytes(self._request)
-            pacing.enter(n_bytes, left_s, self._needs_token, wake)
-        elif pacing.stage is Stage.REJECTED:
-            pacing.refresh(self._timer)
-        elif pacing.stage is not Stage.OUTSIDE:
+        if self._is_waiting:
             self._timer.update(Progress(max(self._window.moved_at, get_progress(self._url).at)))
-            failure = pacing.refresh(self._timer)
-            if pacing.stage is Stage.WAITING and failure.at > self._clock() + self._timer.left_s:
+            failure = self._window.failure
+            if failure.at > self._clock() + self._timer.left_s:
                 raise self._give_up(failure.reason) from OutOfPatience()
-        return min(left_s, pacing.compute_wait_s()) if pacing.stage is Stage.WAITING else 0.0
+        self._upload.wake = wake
+        self._is_waiting = not self._window.try_send(self._upload, self._fit_to_link())
+        return min(left_s, CHECK_INTERVAL_S) if self._is_waiting else 0.0
 
     def branch(self) -> ScoreCall | None:
-        """Return a copy that sends the next request, once the service has accepted this one."""
-        if self._has_branched or not self._overlaps:
-            return None
-        if not (self._polling.token and self._window.uses_tokens):
+        """Return a copy that sends the next request, if there is to be one."""
+        if self.is_finished or not self._overlaps:
             return None
         request = self._state.add_branch()
         if not request:
             return None
-        self._has_branched = True
         other = copy.copy(self)
         other._request = request
-        other._pacing = Pacing(self._window, self._options.priority)
+        other._upload = Upload(lambda: None)
         other.reset_retries()
         return other
 
@@ -260,7 +254,7 @@ class ScoreCall:
 
     def close(self) -> list[dict[str, str]]:
         """Leave the window. After `abandon`, return the headers of polls that cancel the call."""
-        self._pacing.leave()
+        self._window.leave(self._upload)
         tokens = self._state.pop_tokens() if self._state.is_abandoned else ()
         return [JSON_HEADERS | make_cancel_headers(token) for token in tokens]
 
@@ -275,23 +269,24 @@ class ScoreCall:
         if self.is_finished:
             return None
         body = POLL_BODY
-        if not self._polling.token:
+        if not (self._polling.token or self._held_retry):
             options = self._options.select(list_indices(self._request))
             body = make_body(self._queue.build_items(self._request), options, left_s)
-            self._pacing.start(self._polling.is_on, self._needs_token)
             self._sent_tick = self._state.tick()
         self._sent_at = self._clock()
+        self._wait_s = self._timer.interval_s
         self._silent_at = self._sent_at + self.timeout_s
         return body
 
     def build_headers(self) -> dict[str, str]:
         """Return the headers for the body that `build_next_body` has returned."""
+        if self._held_retry:
+            return dict(JSON_HEADERS)
         phase = {identity.PHASE_HEADER: self._options.phase} if self._options.phase else {}
-        wait_s = TOKEN_WAIT_S if self._asks_for_token else self._timer.interval_s
         return {
             **JSON_HEADERS,
             **phase,
-            **self._polling.build_headers(wait_s),
+            **self._polling.build_headers(self._wait_s),
             identity.ATTEMPT_HEADER: self._options.attempt or identity.find_attempt(),
             identity.SAMPLE_ID_HEADER: str(self._queue.get_first_sample_id(self._request)),
         }
@@ -302,18 +297,15 @@ class ScoreCall:
         return not self._request or self._state.is_abandoned
 
     @property
-    def on_sent(self) -> Callable[[], None] | None:
-        """What to call once the body has been written, if the window needs to know."""
-        return self._pacing.note_sent if self._pacing.leaves_when_sent else None
+    def is_obsolete(self) -> bool:
+        """Whether an upload should stop, because its call has ended or is past its deadline."""
+        is_late = self._deadline is not None and self._clock() > self._deadline
+        return is_late or self._state.is_abandoned
 
     @property
-    def _needs_token(self) -> bool:
-        """Whether another request waits for this one's token, or may have to cancel it."""
-        return self._overlaps and self._state.has_other_requests
-
-    @property
-    def _asks_for_token(self) -> bool:
-        return self._pacing.asks_for_token and not self._polling.token
+    def time_left_s(self) -> float:
+        """The seconds until the service must have reported the deadline."""
+        return math.inf if self._deadline is None else self._deadline - self._clock() + GRACE_S
 
     @property
     def has_response(self) -> bool:
@@ -331,13 +323,26 @@ class ScoreCall:
             seconds = DEFAULT_TIMEOUT_S
         if self._deadline is not None:
             seconds = self._deadline - self._clock() + GRACE_S
-        is_paced = self._asks_for_token and self._pacing.stage is Stage.SENDING
-        has_polled = self._has_polled or (is_paced and self._window.has_seen_token)
-        if self._polling.is_on and (has_polled or self._expects_poll):
+        if self._held_retry:
+            seconds = min(seconds, POLL_GRACE_S)
+        elif self._polling.is_on and (self._has_polled or self._expects_poll):
             grace_s = min(self._poll_grace_s, max(self._timer.left_s, POLL_GRACE_S))
-            grace_s += self._pacing.upload_grace_s
+            if self._has_large_body:
+                spare_s = min(max(self._timer.left_s, 0.0), DEFAULT_PATIENCE_S) / 2
+                grace_s += min(self._upload.n_bytes / MIN_UPLOAD_BYTES_PER_S, spare_s)
             seconds = min(seconds, self._timer.interval_s + grace_s)
         return max(seconds, MIN_TIMEOUT_S)
+
+    @property
+    def _has_large_body(self) -> bool:
+        return not self._polling.token and self._upload.n_bytes >= MIN_BODY_BYTES
+
+    @property
+    def _late_s(self) -> float:
+        """How long ago a response was due, had the body arrived at once."""
+        if not (self._has_large_body and self._polling.is_on):
+            return 0.0
+        return max(0.0, self._clock() - self._sent_at - self._wait_s)
 
     def handle_response(self, response: HttpResponse) -> None:
         """Record the results in the response to the last request, or schedule a retry.
@@ -347,6 +352,12 @@ class ScoreCall:
             NotReady: The server is not a reward service, or the retry timeout has expired.
             RewardError: The service rejected the whole call.
         """
+        if self._held_retry:
+            self._end_probe(
+                response.status == 200
+                or wire.get_error_record(response.parse_json()).get("code") == "overloaded"
+            )
+            return
         if self._clock() - self._sent_at < self._timer.interval_s + POLL_GRACE_S:
             self._poll_grace_s = POLL_GRACE_S
         indices = list_indices(self._request)
@@ -371,7 +382,8 @@ class ScoreCall:
         if len(results) != len(indices):
             self._handle_rejection(response, error)
             return
-        self._pacing.note_results(any(isinstance(each, Score) for each in results))
+        self._window.accept(self._upload)
+        self._window.release(self._upload)
         if self._resends_failed_items(results, body, response):
             return
         if any(map(_has_unknown_key, results)) and self._queue.drop_new_keys():
@@ -388,6 +400,9 @@ class ScoreCall:
         Raises:
             NotReady: The route has not appeared in time.
         """
+        if self._held_retry:
+            self._end_probe(False)
+            return
         if is_starting(response, table):
             self._schedule_retry(STARTING)
             return
@@ -409,17 +424,18 @@ class ScoreCall:
             NotReady: The retry timeout has expired, or the job's own service has ended.
         """
         raise_if_job_ended(self._url, error)
+        if self._state.is_abandoned:
+            self.pause_s = 0.0
+            return
+        if self._held_retry:
+            self._end_probe(False)
+            return
         if (overdue_s := self._clock() - self._silent_at) >= 0:
             self._expects_poll = False
             if self._has_polled:  # Giving up on a busy service's responses would add to its load.
                 self._poll_grace_s = min(2 * self._poll_grace_s, MAX_POLL_GRACE_S)
             self._timer.extend(overdue_s)  # An async client's event loop may have been blocked.
-        request = self._request
         self._schedule_retry(str(error) or type(error).__name__)
-        if self._polling.token or self._request is not request:
-            return
-        if (n_bytes := self._queue.count_bytes(request)) > SMALL_BODY_BYTES:
-            self._split(divide_group=n_bytes > MAX_BODY_BYTES)
 
     def collect_results(self) -> list[ScoreResult]:
         """Return all results in order, after any requested post-processing, such as clipping."""
@@ -460,11 +476,13 @@ class ScoreCall:
         self._request = half or self._request
         return bool(half)
 
-    def _fit_to_link(self, min_bytes: int) -> None:
-        """Halve this request and the later ones of its size, unless it is small."""
-        n_bytes = self._queue.count_bytes(self._request)
-        if n_bytes > min_bytes and self._split(divide_group=n_bytes > MAX_BODY_BYTES):
-            self._queue.max_bytes = min(self._queue.max_bytes, n_bytes * 3 / 4)
+    def _fit_to_link(self) -> int:
+        """Halve this request until it fits the window, and return its size."""
+        max_bytes = min(self._queue.max_bytes, self._window.limit)
+        while (n_bytes := self._queue.count_bytes(self._request)) > max_bytes:
+            if not self._split(divide_group=n_bytes > MAX_BODY_BYTES):
+                break
+        return n_bytes
 
     def _handle_progress(self, status: int, progress: Progress) -> None:
         if not self._polling.token:  # A request that is sent again may reach another release.
@@ -486,7 +504,7 @@ class ScoreCall:
             is_new = not polling.token
             polling.accept(body["poll"], len(entries))
             if is_new:
-                self._pacing.note_token()
+                self._window.accept(self._upload)
                 self._state.note_accepted(polling)
             self._n_lost = 0
             self._store({indices[e["item"]]: wire.result_from_record(e) for e in entries})
@@ -494,8 +512,7 @@ class ScoreCall:
                 self._expire(self._timer.make_error())
         elif polling.token and body.get("results") == []:
             polling.lose()
-            if not self._state.is_abandoned:
-                self._pacing.note_lost_token()
+            self._window.release(self._upload)
         else:
             # After a gateway's own error, the service may still have the request.
             if status not in GATEWAY_STATUSES or "results" in body:
@@ -521,11 +538,7 @@ class ScoreCall:
             return
         if error is None or type(error) is RewardError:  # No error of the service has this code.
             if response.status in GATEWAY_STATUSES:
-                request = self._request
                 self._schedule_retry(f"a gateway returned {response.status}", response)
-                # A smaller request may finish within the gateway's timeout.
-                if response.status == 504 and not self._polling.token and self._request is request:
-                    self._split(divide_group=False)
                 return
             if response.status == 413:
                 error = TooLong(f"a gateway before {self._url} rejected the body; raise its limit")
@@ -577,33 +590,52 @@ class ScoreCall:
 
         `error` is the service's own. A gateway's 429 has none, and says nothing about its room.
         """
-        is_backpressure = response is not None and response.status == 429
-        if self._on_outage and not is_backpressure:
+        status = response.status if response else None
+        if self._on_outage and status != 429:
             self._on_outage(reason)
         pause_s = DEFAULT_RETRY_AFTER_S if response is None else response.parse_retry_after()
-        if is_backpressure and error is None:
-            self._window.note_gateway_limit()
         if self._polling.token:
-            self._pacing.note_failed_poll()
             self._set_pause(pause_s, reason)
-        elif is_backpressure and error is not None:
-            self._wait_for_room(pause_s, reason)
-        else:
-            is_too_slow = isinstance(error, TooSlow)
-            was_slow = is_too_slow or self._pacing.is_slow
-            self._pacing.note_failure(reason, was_slow)
-            self._set_pause(pause_s, reason)
-            if was_slow:
-                self._fit_to_link(MIN_BODY_BYTES if is_too_slow else SMALL_BODY_BYTES)
-
-    def _wait_for_room(self, pause_s: float, reason: str) -> None:
-        self._pacing.note_rejection(reason)
-        if self.withdraw():
             return
-        if self._was_rejected and self._queue.count_bytes(self._request) > SMALL_BODY_BYTES:
-            pause_s = max(pause_s, min(LARGE_BODY_PAUSE_S, self._timer.left_s / 2))
-        self._was_rejected = True
-        self._set_pause(pause_s, reason)
+
+        def retry() -> None:
+            self._window.fail(self._upload, reason)
+            self._set_pause(pause_s, reason)
+            n_bytes = self._queue.count_bytes(self._request)
+            if status is None and n_bytes > SMALL_BODY_BYTES:
+                self._split(divide_group=n_bytes > MAX_BODY_BYTES)
+            elif status == 504 and error is None:
+                self._split(divide_group=False)
+
+        if status == 429:
+            if late_s := self._late_s:
+                self._timer.extend(late_s)
+                self._window.accept(self._upload)
+            if error is not None:
+                self._timer.update(Progress(get_progress(self._url).at))
+                self._window.reject(self._upload)
+        elif status == 408:
+            self._slow_down()
+        elif self._late_s:
+            self._held_retry = retry
+            self.pause_s = 0.0
+            return
+        retry()
+
+    def _end_probe(self, is_answered: bool) -> None:
+        retry = self._held_retry
+        self._held_retry = None
+        if is_answered:
+            self._slow_down()
+        assert retry
+        retry()
+
+    def _slow_down(self) -> None:
+        is_halved = self._window.halve(self._upload)
+        if is_halved:
+            self._timer.update(Progress(self._clock()))
+        if self._window.limit < self._upload.n_bytes:
+            self._queue.max_bytes = min(self._queue.max_bytes, self._window.limit)
 
     def _set_pause(self, pause_s: float, reason: str) -> None:
         """Set `pause_s`, or raise NotReady if the retry timeout would expire during the pause."""
@@ -624,10 +656,10 @@ class ScoreCall:
 
     def reset_retries(self) -> None:
         """Begin the retries and the patience of the next request."""
-        self._pacing.leave()
+        self._window.leave(self._upload)
         self._n_lost = 0
-        self._was_rejected = False
-        self._has_branched = False
+        self._is_waiting = False
+        self._held_retry = None
         self.pause_s = 0.0
         self._resend_until = None
         patience_s = self._patience_s if self._deadline is None else None

@@ -75,10 +75,6 @@ class CallState:
     def has_response(self) -> bool:
         return bool(self._finished)
 
-    @property
-    def has_other_requests(self) -> bool:
-        return bool(self.queue) or self._n_branches > 1
-
     def tick(self) -> int:
         """Return a number that orders the starts and ends of requests."""
         return next(self._ticks)
@@ -180,16 +176,22 @@ class CallState:
 
 
 def _find_latest(finished: Sequence[_Finished]) -> dict[str, object]:
-    """Return the latest value of each kind of version. A wrong guess costs one more round.
-
-    A request with an earlier version can finish last, as when it waits for a judge. Among the
-    requests that overlapped the last one, the version that appeared last is therefore chosen.
-    """
+    """Return the latest value of each kind of version. A wrong guess costs one more round."""
     in_order = sorted(finished, key=lambda each: each.sent_tick)
-    latest = {}
-    for key in {key for each in finished for key in each.versions}:
-        having = [each for each in in_order if key in each.versions]
-        values = [each.versions[key] for each in having]
-        recent = [each for each in having if each.finished_tick > having[-1].sent_tick]
-        latest[key] = max((each.versions[key] for each in recent), key=values.index)
-    return latest
+    keys = {key for each in finished for key in each.versions}
+    return {key: _guess_latest(in_order, key) for key in keys}
+
+
+def _guess_latest(in_order: Sequence[_Finished], key: str) -> object:
+    """Choose among the versions of the requests that overlapped the last one.
+
+    Those can arrive and finish in any order. The version that is new among them is the latest. If
+    several are, the commonest is chosen, which leaves the least to repeat.
+    """
+    having = [each for each in in_order if key in each.versions]
+    last_sent_tick = having[-1].sent_tick
+    earlier = [each.versions[key] for each in having if each.finished_tick < last_sent_tick]
+    recent = [each.versions[key] for each in having if each.finished_tick > last_sent_tick]
+    if new := [version for version in recent if version not in earlier]:
+        return max(reversed(new), key=new.count)
+    return max(recent, key=earlier.index)

@@ -11,7 +11,6 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from functools import partial
 from typing import TYPE_CHECKING, Any, SupportsIndex
 from uuid import uuid4
 
@@ -21,6 +20,7 @@ from cluster.serving.client.address import Address, DefaultUrl, httpx
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, Client
 from cluster.serving.client.http.call import (
     CANCEL_TIMEOUT_S,
+    CHUNK_BYTES,
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
     DEFAULT_URL,
@@ -161,7 +161,7 @@ class HttpClient(Client):
         self._connections.close()
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        window = self._connections.get_window()
+        window = self._connections.get_window(options.priority)
         # Overlapping requests need threads, and the user's code may work only in the caller's.
         overlaps = self._given_client is None and self._pause is time.sleep
         call = ScoreCall(
@@ -173,7 +173,7 @@ class HttpClient(Client):
     def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> Generator[tuple[int, ScoreResult], None, None]:
-        window = self._connections.get_window()
+        window = self._connections.get_window(options.priority)
         call = ScoreCall(
             self.url, items, options, self._patience_s, STREAM_REQUEST_ITEMS, window=window
         )
@@ -182,7 +182,7 @@ class HttpClient(Client):
             with self._closing(call):  # A paused reader must not hold the window.
                 call.reset_retries()
                 while not (call.is_finished or call.has_response):
-                    self._send_next(call, admitted)
+                    self._send_next(call, admitted, lambda: None)
             yield from call.pop_results()
         yield from call.pop_results()
 
@@ -190,11 +190,14 @@ class HttpClient(Client):
         """Run one branch of a call, and those that it starts."""
         admitted = threading.Event()
         branches: list[Future[None]] = []
+
+        def start_branches() -> None:
+            if branch := call.branch():
+                branches.append(self._start_branch(branch))
+
         with self._closing(call):
             while not call.is_finished:
-                self._send_next(call, admitted)
-                if branch := call.branch():
-                    branches.append(self._start_branch(branch))
+                self._send_next(call, admitted, start_branches)
             for each in branches:
                 each.result()
 
@@ -232,20 +235,24 @@ class HttpClient(Client):
                         SCORE_PATH, content=POLL_BODY, headers=headers, timeout=CANCEL_TIMEOUT_S
                     )
 
-    def _send_next(self, call: ScoreCall, admitted: threading.Event) -> None:
+    def _send_next(
+        self, call: ScoreCall, admitted: threading.Event, before_send: Callable[[], None]
+    ) -> None:
         while wait_s := call.check_window(admitted.set):
             admitted.wait(wait_s)
             admitted.clear()
         body = call.build_next_body()
         if body is None:
             return
-        options: dict[str, Any] = {"headers": call.build_headers()}
-        if call.on_sent:
-            options["extensions"] = {"trace": partial(_trace_body, call.on_sent)}
+        before_send()
+        options: dict[str, Any] = {"headers": call.build_headers(), "content": body}
         if self._given_client is None:
             options["timeout"] = _make_timeout(call.timeout_s)
+            if len(body) > CHUNK_BYTES:
+                options["headers"]["Content-Length"] = str(len(body))
+                options["content"] = _iter_chunks(body, call)
         try:
-            sent = self._client.post(SCORE_PATH, content=body, **options)
+            sent = self._client.post(SCORE_PATH, **options)
             response = HttpResponse(sent.status_code, sent.content, sent.headers.get("Retry-After"))
             table = self._fetch_route_table(SCORE_PATH, response)
         except httpx.HTTPError as error:
@@ -305,9 +312,11 @@ def _reconnect(
     return copied
 
 
-def _trace_body(on_sent: Callable[[], None], event: str, _: object) -> None:
-    if event.endswith("send_request_body.complete"):
-        on_sent()
+def _iter_chunks(body: bytes, call: ScoreCall) -> Iterator[bytes]:
+    for start in range(0, len(body), CHUNK_BYTES):
+        if call.is_obsolete:
+            raise httpx.WriteTimeout("the call ended during the upload")
+        yield body[start : start + CHUNK_BYTES]
 
 
 def _make_timeout(seconds: float) -> httpx.Timeout:

@@ -1,6 +1,8 @@
-"""The connections and the upload window of a blocking HTTP client. Each process has its own."""
+"""The connections and the upload windows of a blocking HTTP client. Each process has its own."""
 
 from __future__ import annotations
+
+from collections import defaultdict
 
 from cluster.forks import ForkSafeLock, keep_forever, watch_forks
 from cluster.serving.client.address import Address, httpx
@@ -12,7 +14,7 @@ class Connections:
 
     def __init__(self, target: Address | httpx.Client) -> None:
         self._target = target
-        self._window: UploadWindow | None = None
+        self._windows: defaultdict[int, UploadWindow] = defaultdict(UploadWindow)
         self._lock = ForkSafeLock()
         self._client: httpx.Client | None = None
         watch_forks(self)
@@ -26,25 +28,19 @@ class Connections:
                 self._client = _make_client(self._target)
             return self._client
 
-    def get_window(self) -> UploadWindow:
-        """Return the window for a call. With the user's own client, each call has a new one.
-
-        The user's hooks may expect results in the response to a short request, so it asks for no
-        early token. Their transport may not report a sent body, which would then block other calls.
-        """
+    def get_window(self, priority: int) -> UploadWindow:
+        """Return the window for a call. With the user's own client, each call has a new one."""
         if not isinstance(self._target, Address):
-            return UploadWindow(str(self._target.base_url), allows_tokens=False)
+            return UploadWindow()
         with self._lock:
-            if self._window is None:
-                self._window = UploadWindow(self._target.url)
-            return self._window
+            return self._windows[priority]
 
     def close(self) -> None:
         """Close this process's connections permanently."""
         self.get_client().close()
 
     def _reset_after_fork(self) -> None:
-        self._window = None
+        self._windows = defaultdict(UploadWindow)
         if self._client is not None and not self._client.is_closed:
             keep_forever(self._client)
             self._client = None

@@ -81,12 +81,7 @@ class RequestQueue:
 
     def pop(self) -> Request:
         """Remove and return the next request."""
-        request = self._stack.pop()
-        if self.max_bytes == math.inf:  # Counting would copy every image.
-            return request
-        while len(request) > 1 and self.count_bytes(request) > self.max_bytes:
-            request = self.split(request, divide_group=False)
-        return request
+        return self._stack.pop()
 
     def push(self, request: Request) -> None:
         """Make `request` the next one."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 from base64 import b64encode
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -34,6 +34,7 @@ from cluster.serving.client.address import Address
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
 from cluster.serving.client.http.call import (
     CANCEL_TIMEOUT_S,
+    CHUNK_BYTES,
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
     IS_SLEEPING_ROUTE,
@@ -62,9 +63,6 @@ if TYPE_CHECKING:
 
 CLOSE_TIMEOUT_S = 1.0
 """Seconds to wait for connections to close gracefully."""
-STREAMED_BODY_BYTES = 2**20
-"""Request bodies above this size are streamed, as aiohttp warns if they are written at once."""
-CHUNK_BYTES = 2**17
 MAX_HOLD_S = 4.0
 """The longest that a call waits for others. Eight workers whose calls trickle in during a cold
 start then stay below `http.max_requests`."""
@@ -94,7 +92,7 @@ class HttpTransport:
         self._closed = False
         self._on_outage = on_outage
         self._slots = RequestSlots()
-        self._window = UploadWindow(self.url)
+        self._windows: defaultdict[int, UploadWindow] = defaultdict(UploadWindow)
         self._merges_only_singles = False
         watch_forks(self)
 
@@ -187,16 +185,19 @@ class HttpTransport:
         """Run one branch of a call, and those that it starts."""
         admitted = asyncio.Event()
         branches: list[asyncio.Task[None]] = []
+
+        def start_branches() -> None:
+            if self._slots.has_free(options.priority) and (branch := call.branch()):
+                sending = self._send_all(branch, options, after_response)
+                branches.append(asyncio.create_task(sending))
+
         try:
             async with self._closing(call):
                 async with self._take_slot(options):
                     call.reset_retries()
                     while not call.is_finished:
-                        await self._send_next(call, admitted)
+                        await self._send_next(call, admitted, start_branches)
                         after_response()
-                        if self._slots.has_free(options.priority) and (branch := call.branch()):
-                            sending = self._send_all(branch, options, after_response)
-                            branches.append(asyncio.create_task(sending))
                 await asyncio.gather(*branches)
         finally:
             for each in branches:
@@ -240,7 +241,7 @@ class HttpTransport:
             async with self._closing(call), self._take_slot(options):
                 call.reset_retries()
                 while not (call.is_finished or call.has_response):
-                    await self._send_next(call, admitted)
+                    await self._send_next(call, admitted, lambda: None)
             for i, result in call.pop_results():
                 self._note_progress([result])
                 yield i, result
@@ -260,11 +261,13 @@ class HttpTransport:
             max_items,
             time.monotonic,
             on_outage=self._on_outage,
-            window=self._window,
+            window=self._windows[options.priority],
             overlaps=max_items is None,
         )
 
-    async def _send_next(self, call: ScoreCall, admitted: asyncio.Event) -> None:
+    async def _send_next(
+        self, call: ScoreCall, admitted: asyncio.Event, before_send: Callable[[], None]
+    ) -> None:
         while wait_s := call.check_window(admitted.set):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
@@ -273,15 +276,15 @@ class HttpTransport:
         body = call.build_next_body()
         if body is None:
             return
+        before_send()
         headers = call.build_headers()
-        data: Any = body if len(body) < STREAMED_BODY_BYTES else io.BytesIO(body)
-        if call.on_sent:
-            data = _stream_body(body, call.on_sent)
-            headers["Content-Length"] = str(len(body))
         try:
-            response = await self._fetch(
-                ("POST", SCORE_PATH), call.timeout_s, data=data, headers=headers
-            )
+            async with asyncio.timeout(call.timeout_s) as timeout:
+                data: Any = body
+                if len(body) > CHUNK_BYTES:
+                    data = _iter_chunks(body, call, timeout)
+                    headers["Content-Length"] = str(len(body))
+                response = await self._fetch(("POST", SCORE_PATH), None, data=data, headers=headers)
             table = await self._fetch_route_table(SCORE_PATH, response)
         except aiohttp.InvalidURL as error:
             raise ConfigError(
@@ -325,13 +328,13 @@ class HttpTransport:
         return await self._request("GET", url, PROBE_TIMEOUT_S) if url else None
 
     async def _fetch(
-        self, route: tuple[str, str], timeout_s: float, **options: Any
+        self, route: tuple[str, str], timeout_s: float | None, **options: Any
     ) -> HttpResponse:
         method, path = route
         return await self._request(method, f"{self.url}{path}", timeout_s, **options)
 
     async def _request(
-        self, method: str, url: str, timeout_s: float, **options: Any
+        self, method: str, url: str, timeout_s: float | None, **options: Any
     ) -> HttpResponse:
         headers = self._request_options["headers"] | options.get("headers", {})
         options |= self._request_options | {"headers": headers}
@@ -356,7 +359,7 @@ class HttpTransport:
             ssl_context = self._address.make_ssl_context() or True
             self._loop = loop
             self._slots = RequestSlots()
-            self._window = UploadWindow(self.url)
+            self._windows = defaultdict(UploadWindow)
             self._session = aiohttp.ClientSession(
                 timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
                 response_class=_make_response_class(self._in_flight),
@@ -386,10 +389,14 @@ class HttpTransport:
         closing.close()
 
 
-async def _stream_body(body: bytes, on_sent: Callable[[], None]) -> AsyncIterator[bytes]:
+async def _iter_chunks(
+    body: bytes, call: ScoreCall, timeout: asyncio.Timeout
+) -> AsyncIterator[bytes]:
+    timeout_s = call.timeout_s
     for start in range(0, len(body), CHUNK_BYTES):
         yield body[start : start + CHUNK_BYTES]
-    on_sent()
+        with contextlib.suppress(RuntimeError):  # The request has ended.
+            timeout.reschedule(time.monotonic() + min(timeout_s, call.time_left_s))
 
 
 def _make_response_class(in_flight: set[asyncio.Transport]) -> type[aiohttp.ClientResponse]:
