@@ -15,7 +15,7 @@ from cluster.config import EngineConfig, HttpConfig
 from cluster.config.loader import parse_config
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.lab.virtual_time import virtual_time
-from cluster.serving.client.http import seen_progress
+from cluster.serving.client.http import service_traits
 from cluster.serving.http.app import build_http_app
 from cluster.serving.telemetry.metrics import ServingMetrics
 
@@ -68,6 +68,7 @@ def _virtual_time():
     print(f"Repeat this test with TEST_SEED={seed}")
     random.seed(seed)
     # The progress that an earlier test has seen may lie in this test's future.
-    with virtual_time(start=seed + random.random()), patch.object(seen_progress, "_by_url", {}):
+    without_progress = patch.object(service_traits, "_progress_by_url", {})
+    with virtual_time(start=seed + random.random()), without_progress:
         yield
     random.seed()

@@ -1,7 +1,6 @@
 """The real HTTP layer behind a simulated link, for `AsyncHttpClient` in virtual time."""
 
 import asyncio
-import io
 import time
 from dataclasses import dataclass
 from itertools import cycle
@@ -12,7 +11,7 @@ from support.http import made_score
 
 from cluster import AsyncHttpClient, rewards_of
 from cluster.config import HttpConfig
-from cluster.serving.client.http import seen_progress
+from cluster.serving.client.http import service_traits
 from cluster.serving.client.http.response import HttpResponse
 from cluster.serving.client.http.transport import HttpTransport
 from cluster.serving.http.app import build_http_app
@@ -67,7 +66,7 @@ class Network:
         self._wire = asyncio.Lock()
         self.serve()
         monkeypatch.setattr(HttpTransport, "_request", self.request)
-        monkeypatch.setattr(seen_progress, "_by_url", {})
+        monkeypatch.setattr(service_traits, "_progress_by_url", {})
 
     def serve(self, n_services=1, polls=True, **limits):
         """Replace the service. Several separate ones get the requests in turn."""
@@ -99,7 +98,6 @@ class Network:
 
     async def request(self, method, url, timeout_s, data=b"", headers=(), **options):
         headers = dict(headers)
-        data = data.getvalue() if isinstance(data, io.BytesIO) else data
         n_bytes = len(data) if isinstance(data, bytes) else int(headers["Content-Length"])
         sent = Sent(time.monotonic(), headers, n_bytes)
         self.sent.append(sent)
@@ -142,6 +140,19 @@ class Network:
                 await asyncio.sleep(len(packet) / self.bytes_per_s)
             self.n_uploaded += len(packet)
             yield packet
+
+
+async def score_through(post, chats, patience_s=None, **options):
+    """Score with an `AsyncHttpClient` whose requests go to `await post(body, headers)`."""
+
+    async def request(method, url, timeout_s, data, headers):
+        body = data if isinstance(data, bytes) else b"".join([chunk async for chunk in data])
+        async with asyncio.timeout(timeout_s):
+            return await post(body, headers)
+
+    async with AsyncHttpClient(URL, patience_s=patience_s) as client:
+        client._transport._request = request
+        return await client.score(chats, **options)
 
 
 def make_chats(megabytes):

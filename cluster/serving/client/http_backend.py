@@ -22,7 +22,9 @@ from cluster.serving import wire
 from cluster.serving.call_merger import CallMerger
 from cluster.serving.calls import CallOptions, EmitPart, ScoreResult, make_deadline_error
 from cluster.serving.client.address import Address
-from cluster.serving.client.http import call as http_call
+from cluster.serving.client.http import routes
+from cluster.serving.client.http.call import STREAM_REQUEST_ITEMS
+from cluster.serving.client.http.exchange import OutOfPatience
 from cluster.serving.client.http.response import DEFAULT_RETRY_AFTER_S, MissingRoute, list_versions
 from cluster.serving.client.http.transport import MAX_HOLD_S, HttpTransport
 from cluster.serving.client.object_refs import has_ref, resolve_refs
@@ -81,7 +83,7 @@ class HttpBackend:
     ) -> None:
         async def send(chats: Mapping[int, Any]) -> None:
             indices = list(chats)
-            size = len(indices) if options.groups else http_call.STREAM_REQUEST_ITEMS
+            size = len(indices) if options.groups else STREAM_REQUEST_ITEMS
             async with open_task_group() as tasks:
                 for start in range(0, len(indices), size):
                     tasks.create_task(send_part(chats, indices[start : start + size]))
@@ -162,14 +164,14 @@ class HttpBackend:
         )
 
     async def fetch_status(self, timeout_s: float) -> wire.Record:
-        return await self._get(http_call.STATUS_ROUTE, None)
+        return await self._get(routes.STATUS_ROUTE, None)
 
     async def fetch_function_inputs(self, deadline: float | None) -> wire.Record:
-        body = await self._get(http_call.FUNCTION_INPUTS_ROUTE, deadline)
+        body = await self._get(routes.FUNCTION_INPUTS_ROUTE, deadline)
         return body.get("inputs") or {}
 
     async def fetch_reward_state(self, deadline: float | None) -> wire.Record:
-        return await self._get(http_call.REWARD_STATE_ROUTE, deadline)
+        return await self._get(routes.REWARD_STATE_ROUTE, deadline)
 
     async def _get(self, route: tuple[str, str], deadline: float | None) -> wire.Record:
         try:
@@ -245,12 +247,12 @@ def _have_one_version(parts: Sequence[Mapping[int, ScoreResult]]) -> bool:
 
 def _to_stall(error: NotReady) -> DeadlineExceeded:
     """Return the result of an item whose patience has run out, or raise any other error."""
-    if not isinstance(error.__cause__, http_call.OutOfPatience):
+    if not isinstance(error.__cause__, OutOfPatience):
         raise error
     return DeadlineExceeded(error.message)
 
 
 def _to_timeout_s(deadline: float | None) -> float:
     if deadline is None:
-        return http_call.DEFAULT_TIMEOUT_S
-    return max(deadline - time.monotonic(), http_call.MIN_TIMEOUT_S)
+        return routes.DEFAULT_TIMEOUT_S
+    return max(deadline - time.monotonic(), routes.MIN_TIMEOUT_S)

@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 
 from cluster.errors import NotReady
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
-from cluster.serving.client.http.call import DEFAULT_URL as DEFAULT_URL
 from cluster.serving.client.http.response import HttpResponse
+from cluster.serving.client.http.routes import DEFAULT_URL as DEFAULT_URL
 from cluster.serving.names import APP, JOB_PREFIX
 from cluster.serving.names import URL_VARIABLE as URL_VARIABLE
 from cluster.serving.runtime.connected_ray import (

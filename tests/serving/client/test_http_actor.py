@@ -19,8 +19,7 @@ from support.serving import expected, get, until
 from cluster import RewardService, connect, disconnect, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, Unauthorized
-from cluster.serving.client.http import call as http_call
-from cluster.serving.client.http import request_slots
+from cluster.serving.client.http import exchange, request_slots
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.app import build_http_app
@@ -115,7 +114,7 @@ def test_futures_outlast_the_errors_of_serves_own_proxy(remote, encoder):
         return proxy
 
     with remote.running(behind_proxy):
-        get(connect().__ray_call__.remote(lambda _: setattr(http_call, "STARTUP_GRACE_S", 0)))
+        get(connect().__ray_call__.remote(lambda _: setattr(exchange, "STARTUP_GRACE_S", 0)))
         assert rewards_of(get(connect().score.remote(["a"]))) == expected(encoder, ["a"])
 
     assert replies == []

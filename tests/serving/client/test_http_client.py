@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import gc
+import itertools
 import json
 import logging
 import shutil
@@ -11,22 +12,23 @@ import subprocess
 from concurrent.futures import Future
 from unittest.mock import AsyncMock, Mock
 
+import aiohttp
 import httpx
 import numpy as np
 import pytest
 from starlette.responses import RedirectResponse, Response
 from support.http import INFO, BlockingAsyncClient, made_score
 from support.http_server import behaving, listening
+from support.network import score_through
 
 from cluster import AsyncHttpClient, HttpClient, Score, errors
 from cluster.config import ClusterConfig, HttpConfig, TransformConfig
 from cluster.config.loader import parse_config
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
+from cluster.lab.virtual_time import advance_clock
 from cluster.offline import service_watch
 from cluster.rewards.plan import RewardPlan
-from cluster.serving.calls import CallOptions
-from cluster.serving.client.http.call import ScoreCall
-from cluster.serving.client.http.response import HttpResponse
+from cluster.serving.client.http.polling import POLL_BODY
 from cluster.serving.http.app import build_http_app
 
 CHAT = ("Hi", "Hello!")
@@ -378,36 +380,62 @@ def test_a_truncated_response_is_retried(connect):
 
 @pytest.mark.parametrize("retry_after", ["nan", "inf", "soon", None])
 def test_an_invalid_retry_after_header_means_one_second(retry_after):
-    call = ScoreCall("http://x", [CHAT], CallOptions(), 600.0)
-    call.handle_response(HttpResponse(429, b'{"error": {"code": "overloaded"}}', retry_after))
-    assert call.pause_s == 1.0
+    headers = {"Retry-After": retry_after} if retry_after else {}
+    full = httpx.Response(429, json={"error": {"code": "overloaded"}}, headers=headers)
+    transport = httpx.MockTransport(Mock(side_effect=[full, httpx.Response(200, content=RESULTS)]))
+    own = httpx.Client(base_url="http://x", transport=transport)
+    pauses = []
+
+    HttpClient(client=own, pause=pauses.append).score([CHAT])
+
+    assert pauses == [1.0]
 
 
 def test_a_large_call_is_split_and_split_again_when_the_connection_breaks():
-    now = 0.0
-    call = ScoreCall("http://x", ["x" * 1_000_000] * 10, CallOptions(), 600.0, clock=lambda: now)
-    for size, disconnects in ((7, False), (3, True), (1, True), (1, False)):
-        now += 250.0  # each response restarts the retry timeout
-        assert len(json.loads(call.build_next_body())["conversations"]) == size
-        if disconnects:
-            call.handle_failure(ConnectionResetError())
-        else:
-            call.handle_response(
-                HttpResponse(200, json.dumps({"results": [SCORE] * size}).encode())
-            )
+    sizes = []
+
+    def respond(request):
+        sizes.append(len(json.loads(request.content)["conversations"]))
+        if len(sizes) in (2, 3):
+            raise httpx.WriteError("broken pipe")
+        return httpx.Response(200, json={"results": [SCORE] * sizes[-1]})
+
+    own = httpx.Client(base_url="http://x", transport=httpx.MockTransport(respond))
+
+    results = HttpClient(client=own, pause=lambda _: None).score(["x" * 1_000_000] * 10)
+
+    assert summarize(results) == [Score] * 10
+    assert sizes == [7, 3, 1, 1, 2]
 
 
-def test_a_small_call_is_retried_unsplit_until_its_deadline_fails_each_item():
-    now = 100.0
-    call = ScoreCall(
-        "http://x", [CHAT, "a"], CallOptions(deadline=now + 3.0), 600.0, clock=lambda: now
-    )
-    for _ in range(3):
-        assert len(json.loads(call.build_next_body())["conversations"]) == 2
-        call.handle_failure(ConnectionRefusedError())
-        now += call.pause_s
-    assert call.build_next_body() is None
-    assert summarize(call.collect_results()) == [(DeadlineExceeded, 0), (DeadlineExceeded, 1)]
+def test_each_request_of_a_call_has_its_own_patience(virtual_time):
+    responses = itertools.cycle([(503, b""), (200, RESULTS)])
+
+    def respond(request):
+        if request.content == POLL_BODY:
+            return httpx.Response(503)
+        advance_clock(250)
+        status, body = next(responses)
+        return httpx.Response(status, content=body)
+
+    own = httpx.Client(base_url="http://x", transport=httpx.MockTransport(respond))
+    client = HttpClient(client=own, patience_s=600, pause=lambda _: None)
+    chats = ["x" * 4_000_000] * 3
+
+    assert summarize(client.score(chats)) == [Score] * 3
+
+
+async def test_a_small_call_is_retried_unsplit_until_its_deadline_fails_each_item(virtual_time):
+    sizes = []
+
+    async def refuse(body, headers):
+        sizes.append(len(json.loads(body)["conversations"]))
+        raise aiohttp.ClientConnectionError("refused")
+
+    results = await score_through(refuse, [CHAT, "a"], deadline_s=2.5)
+
+    assert summarize(results) == [(DeadlineExceeded, 0), (DeadlineExceeded, 1)]
+    assert sizes == [2, 2, 2]
 
 
 # URLs, API keys, proxies and certificates.

@@ -1,6 +1,7 @@
 """Without a deadline, a call waits for as long as the service makes progress, and no longer."""
 
 import asyncio
+import json
 import math
 import time
 from concurrent.futures import Future
@@ -11,6 +12,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 from support.http import made_score
+from support.network import score_through
 
 from cluster.config import HttpConfig
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
@@ -19,9 +21,7 @@ from cluster.lab.virtual_time import advance_clock
 from cluster.serving import wire
 from cluster.serving.batching import waits as waits_module
 from cluster.serving.batching.waits import GRACE_S, MODEL, Waits
-from cluster.serving.calls import CallOptions
 from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
-from cluster.serving.client.http.call import ScoreCall
 from cluster.serving.client.http.response import HttpResponse
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.app import build_http_app
@@ -30,6 +30,7 @@ from cluster.serving.progress import Progress, watch_progress
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 SCORE = made_score(1.0)
+JSON = {"Content-Type": "application/json"}
 BODY = {"conversations": [{"text": "Hi"}]}
 
 
@@ -86,15 +87,14 @@ class Service:
         async with httpx.AsyncClient(transport=httpx.ASGITransport(next(self.apps))) as client:
             return await client.post("http://localhost/v1/score", **request)
 
+    async def answer(self, body, headers):
+        headers = {name: value for name, value in headers.items() if name not in self.ignores}
+        sent = await self.post(content=body, headers=headers)
+        return HttpResponse(sent.status_code, sent.content, "5")
+
     async def call(self, patience_s=None, deadline_s=None):
-        options = CallOptions.create(1, deadline_s=deadline_s)
-        call = ScoreCall("http://localhost", ["Hi"], options, patience_s, clock=time.monotonic)
-        while (body := call.build_next_body()) is not None:
-            headers = {k: v for k, v in call.build_headers().items() if k not in self.ignores}
-            sent = await self.post(content=body, headers=headers)
-            call.handle_response(HttpResponse(sent.status_code, sent.content, "5"))
-            await asyncio.sleep(call.pause_s)
-        return call.collect_results()[0]
+        [result] = await score_through(self.answer, ["Hi"], patience_s, deadline_s=deadline_s)
+        return result
 
     def make_actor(self, error=None, responds=True, processes=None):
         """Return an actor of 0.4.0, or with `processes` one that applies the patience itself."""
@@ -188,34 +188,34 @@ async def test_a_token_works_only_with_its_own_key(tmp_path):
 
 @pytest.mark.parametrize("deadline_s", [None, 600])
 async def test_a_silent_connection_is_replaced_and_a_blocked_loop_costs_no_patience(deadline_s):
-    options = CallOptions.create(1, deadline_s=deadline_s)
-    call = ScoreCall("http://localhost", ["Hi"], options, 45, clock=time.monotonic)
-    body = call.build_next_body()
-    assert call.timeout_s <= 20
-    advance_clock(call.timeout_s + 100)
-    call.handle_failure(TimeoutError())
-    assert call.build_next_body()[:20] == body[:20]
-    assert call.timeout_s >= 45, "a service before 0.4.0 responds only when it has finished"
-    call.handle_response(HttpResponse(202, b'{"poll": "a", "idle_s": 0, "cause": ""}'))
-    assert call.timeout_s <= 20
+    sent_at = []
+
+    async def post(body, headers):
+        sent_at.append(time.monotonic())
+        match len(sent_at):
+            case 1:
+                advance_clock(120)
+            case 2:  # A service before 0.4.0 responds only when it has finished.
+                await asyncio.sleep(25)
+                return HttpResponse(202, b'{"poll": "a", "idle_s": 0, "cause": ""}')
+            case 4:
+                return await Service(takes_s=0).answer(json.dumps(BODY), JSON)
+        return await asyncio.Future()
+
+    assert await score_through(post, ["Hi"], 45, deadline_s=deadline_s) == [SCORE]
+    assert sent_at[3] - sent_at[2] <= 21.1
 
 
 async def call_with_lag(service, lags_s):
     """Make a call whose requests after the first take `lags_s` to reach the service."""
-    options = CallOptions.create(1)
-    call = ScoreCall("http://localhost", ["Hi"], options, None, clock=time.monotonic)
     delays_s = chain([0], cycle(lags_s))
-    while (body := call.build_next_body()) is not None:
-        try:
-            async with asyncio.timeout(call.timeout_s):
-                await asyncio.sleep(next(delays_s))
-                sent = await service.post(content=body, headers=call.build_headers())
-        except TimeoutError as error:
-            call.handle_failure(error)
-        else:
-            call.handle_response(HttpResponse(sent.status_code, sent.content, "5"))
-        await asyncio.sleep(call.pause_s)
-    return call.collect_results()[0]
+
+    async def post(body, headers):
+        await asyncio.sleep(next(delays_s))
+        return await service.answer(body, headers)
+
+    [result] = await score_through(post, ["Hi"])
+    return result
 
 
 @pytest.mark.parametrize("lag_s", [25, 50])

@@ -19,7 +19,7 @@ from cluster.serving.call_merger import MergedCalls
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.client.address import Address, DefaultUrl
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient
-from cluster.serving.client.http.call import DEFAULT_URL, READY_ROUTE
+from cluster.serving.client.http.routes import DEFAULT_URL, READY_ROUTE
 from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:

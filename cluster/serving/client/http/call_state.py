@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from cluster.errors import IncompleteInput, RevisionChanged, RewardError
@@ -29,6 +30,14 @@ _GROUP_TOO_LARGE = (
 )
 
 
+class NotMergeable(Exception):
+    """The merged calls cannot share one request. Sent in turn, one would wait for another."""
+
+
+class OnlySinglesMerge(NotMergeable):
+    """The service is from before 0.8.0, and does not know the key `calls`."""
+
+
 class _Finished(NamedTuple):
     request: Request
     versions: Mapping[str, object]
@@ -37,7 +46,7 @@ class _Finished(NamedTuple):
 
 
 class CallState:
-    """The shared state of a `ScoreCall` and its branches. Its methods are thread-safe.
+    """What the exchanges of a `ScoreCall` share. Its methods are thread-safe.
 
     Attributes:
         results: By index, those that have not been popped.
@@ -51,7 +60,6 @@ class CallState:
         options: CallOptions,
         max_items: int | None,
         rescore_timeout_s: float,
-        clock: Callable[[], float],
     ) -> None:
         self.queue = RequestQueue(items, options.groups, max_items, options.sample_ids)
         self.results: dict[int, ScoreResult] = {
@@ -61,19 +69,14 @@ class CallState:
         self.is_abandoned = False
         self._final = set(self.results)
         self._lock = threading.RLock()
-        self._clock = clock
         self._ticks = itertools.count()
         self._finished: list[_Finished] = []
-        self._accepted: list[Polling] = []
+        self._accepted: dict[Polling, None] = {}
         self._n_branches = 1
         self._max_branches = MAX_BRANCHES
         self._has_expired = False
         self._rescore_timeout_s = rescore_timeout_s
         self._rescore_until: float | None = None
-
-    @property
-    def has_response(self) -> bool:
-        return bool(self._finished)
 
     def tick(self) -> int:
         """Return a number that orders the starts and ends of requests."""
@@ -85,7 +88,7 @@ class CallState:
             pause_s = 0.0
             if not self.queue and self._n_branches == 1:
                 pause_s = self._requeue_outdated()
-            if self.queue:
+            if self.queue and not self.is_abandoned:
                 return self.queue.pop(), pause_s
             self._n_branches -= 1
             return [], 0.0
@@ -98,15 +101,12 @@ class CallState:
             self._n_branches += 1
             return self.queue.pop()
 
-    def remove_branch(self, request: Request) -> bool:
-        """Leave a branch's request to the others, and return whether there are any."""
+    def remove_branch(self, request: Request) -> None:
+        """Leave the request of a new branch to the others, and start no further one."""
         with self._lock:
-            if self._n_branches == 1:
-                return False
             self.queue.push(request)
             self._n_branches -= 1
             self._max_branches = self._n_branches
-            return True
 
     def split(self, request: Request, divide_group: bool) -> Request:
         with self._lock:
@@ -146,7 +146,7 @@ class CallState:
 
     def note_accepted(self, polling: Polling) -> None:
         with self._lock:
-            self._accepted.append(polling)
+            self._accepted[polling] = None
 
     def pop_tokens(self) -> list[str]:
         """Return the tokens of the requests that the service is working on, each only once."""
@@ -165,8 +165,8 @@ class CallState:
         pause_s = DEFAULT_RETRY_AFTER_S  # A rolling update is still under way.
         if self._rescore_until is None:
             pause_s = 0.0
-            self._rescore_until = self._clock() + self._rescore_timeout_s
-        has_time = not self._has_expired and self._clock() < self._rescore_until
+            self._rescore_until = time.monotonic() + self._rescore_timeout_s
+        has_time = not self._has_expired and time.monotonic() < self._rescore_until
         for request in reversed(outdated):
             if has_time:
                 self.queue.push(request)

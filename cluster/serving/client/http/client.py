@@ -18,7 +18,19 @@ from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.client.address import Address, DefaultUrl, httpx
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, Client
-from cluster.serving.client.http.call import (
+from cluster.serving.client.http.call import STREAM_REQUEST_ITEMS, ScoreCall
+from cluster.serving.client.http.connections import Connections
+from cluster.serving.client.http.exchange import Exchange, Pause, Send, Wait
+from cluster.serving.client.http.outcome import (
+    Outcome,
+    classify,
+    classify_failure,
+    classify_missing_route,
+)
+from cluster.serving.client.http.polling import POLL_BODY
+from cluster.serving.client.http.response import HttpResponse, parse_control_response, parse_model
+from cluster.serving.client.http.route_table import find_route_table_url, make_unrouted_error
+from cluster.serving.client.http.routes import (
     CANCEL_TIMEOUT_S,
     CHUNK_BYTES,
     CONNECT_TIMEOUT_S,
@@ -33,17 +45,11 @@ from cluster.serving.client.http.call import (
     SCORE_PATH,
     SLEEP_ROUTE,
     STATUS_ROUTE,
-    STREAM_REQUEST_ITEMS,
     TIMEOUT_MESSAGES,
     WAKE_ROUTE,
-    ScoreCall,
     to_request_timeout,
 )
-from cluster.serving.client.http.connections import Connections
-from cluster.serving.client.http.polling import POLL_BODY
-from cluster.serving.client.http.response import HttpResponse, parse_control_response, parse_model
-from cluster.serving.client.http.route_table import find_route_table_url, make_unrouted_error
-from cluster.serving.client.http.seen_progress import get_progress
+from cluster.serving.client.http.service_traits import get_progress
 from cluster.serving.progress import Progress
 from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, ModelInfo
@@ -161,52 +167,49 @@ class HttpClient(Client):
         self._connections.close()
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        window = self._connections.get_window(options.priority)
-        # Overlapping requests need threads, and the user's code may work only in the caller's.
-        overlaps = self._given_client is None and self._pause is time.sleep
-        call = ScoreCall(
-            self.url, items, options, self._patience_s, window=window, overlaps=overlaps
-        )
-        self._send_all(call)
+        call = self._create_call(items, options)
+        self._run_branch(call, call.take_next())
         return call.collect_results()
 
     def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> Generator[tuple[int, ScoreResult], None, None]:
-        window = self._connections.get_window(options.priority)
-        call = ScoreCall(
-            self.url, items, options, self._patience_s, STREAM_REQUEST_ITEMS, window=window
-        )
-        admitted = threading.Event()
-        while not call.is_finished:
-            with self._closing(call):  # A paused reader must not hold the window.
-                call.reset_retries()
-                while not (call.is_finished or call.has_response):
-                    self._send_next(call, admitted, lambda: None)
+        call = self._create_call(items, options, STREAM_REQUEST_ITEMS)
+        while exchange := call.take_next():
+            with self._cancelling(call):
+                self._run_exchange(exchange)
             yield from call.pop_results()
         yield from call.pop_results()
 
-    def _send_all(self, call: ScoreCall) -> None:
+    def _create_call(
+        self, items: list[Conversation], options: CallOptions, max_items: int | None = None
+    ) -> ScoreCall:
+        window = self._connections.get_window(options.priority)
+        return ScoreCall(self.url, items, options, self._patience_s, window, max_items)
+
+    def _run_branch(self, call: ScoreCall, exchange: Exchange | None) -> None:
         """Run one branch of a call, and those that it starts."""
-        admitted = threading.Event()
         branches: list[Future[None]] = []
+        # Further branches need threads, and the user's code may work only in the caller's.
+        overlaps = self._given_client is None and self._pause is time.sleep
 
-        def start_branches() -> None:
-            if branch := call.branch():
-                branches.append(self._start_branch(branch))
+        def add_branch() -> None:
+            if overlaps and (first := call.add_branch()):
+                branches.append(self._start_branch(call, first))
 
-        with self._closing(call):
-            while not call.is_finished:
-                self._send_next(call, admitted, start_branches)
+        with self._cancelling(call):
+            while exchange:
+                self._run_exchange(exchange, before_send=add_branch)
+                exchange = call.take_next()
             for each in branches:
                 each.result()
 
-    def _start_branch(self, branch: ScoreCall) -> Future[None]:
+    def _start_branch(self, call: ScoreCall, first: Exchange) -> Future[None]:
         future: Future[None] = Future()
 
         def run() -> None:
             try:
-                self._send_all(branch)
+                self._run_branch(call, first)
             except BaseException as error:
                 future.set_exception(error)
             else:
@@ -216,13 +219,13 @@ class HttpClient(Client):
         try:
             threading.Thread(target=context.run, args=[run], name="reward", daemon=True).start()
         except RuntimeError:  # The process is at its limit of threads, or is exiting.
-            branch.withdraw()
+            call.remove_branch(first)
             future.set_result(None)
         return future
 
     @contextmanager
-    def _closing(self, call: ScoreCall) -> Iterator[None]:
-        """Close a branch after the block. An exception cancels the requests of all branches."""
+    def _cancelling(self, call: ScoreCall) -> Iterator[None]:
+        """Cancel the requests of all branches if the block, or another branch, raises."""
         try:
             yield
         except BaseException:
@@ -230,40 +233,43 @@ class HttpClient(Client):
             raise
         finally:
             with suppress(Exception):  # The service also drops a request that nobody polls.
-                for headers in call.close():
+                for headers in call.pop_cancellations():
                     self._client.post(
                         SCORE_PATH, content=POLL_BODY, headers=headers, timeout=CANCEL_TIMEOUT_S
                     )
 
-    def _send_next(
-        self, call: ScoreCall, admitted: threading.Event, before_send: Callable[[], None]
+    def _run_exchange(
+        self, exchange: Exchange, before_send: Callable[[], None] = lambda: None
     ) -> None:
-        while wait_s := call.check_window(admitted.set):
-            admitted.wait(wait_s)
-            admitted.clear()
-        body = call.build_next_body()
-        if body is None:
-            return
-        before_send()
-        options: dict[str, Any] = {"headers": call.build_headers(), "content": body}
+        woken = threading.Event()
+        with exchange:
+            while step := exchange.next_step(woken.set):
+                match step:
+                    case Wait(seconds):
+                        woken.wait(seconds)
+                        woken.clear()
+                    case Pause(seconds):
+                        self._pause(seconds)
+                    case Send():
+                        before_send()
+                        exchange.handle(self._post(step, exchange))
+
+    def _post(self, send: Send, exchange: Exchange) -> Outcome:
+        options: dict[str, Any] = {"headers": send.headers, "content": send.body}
         if self._given_client is None:
-            options["timeout"] = _make_timeout(call.timeout_s)
-            if len(body) > CHUNK_BYTES:
-                options["headers"]["Content-Length"] = str(len(body))
-                options["content"] = _iter_chunks(body, call)
+            options["timeout"] = _make_timeout(send.timeout_s)
+            if len(send.body) > CHUNK_BYTES:
+                options["headers"] = send.headers | {"Content-Length": str(len(send.body))}
+                options["content"] = _iter_chunks(send.body, exchange)
         try:
             sent = self._client.post(SCORE_PATH, **options)
             response = HttpResponse(sent.status_code, sent.content, sent.headers.get("Retry-After"))
             table = self._fetch_route_table(SCORE_PATH, response)
         except httpx.HTTPError as error:
-            call.handle_failure(error)
-        else:
-            if table is None:
-                call.handle_response(response)
-            else:
-                call.handle_missing_route(response, table)
-        if call.pause_s:
-            self._pause(call.pause_s)
+            return classify_failure(self.url, error)
+        if table is not None:
+            return classify_missing_route(self.url, response, table)
+        return classify(self.url, response, exchange.n_items)
 
     def _send_control_request(
         self, route: tuple[str, str], timeout_s: float | None, **params: int
@@ -312,9 +318,9 @@ def _reconnect(
     return copied
 
 
-def _iter_chunks(body: bytes, call: ScoreCall) -> Iterator[bytes]:
+def _iter_chunks(body: bytes, exchange: Exchange) -> Iterator[bytes]:
     for start in range(0, len(body), CHUNK_BYTES):
-        if call.is_obsolete:
+        if exchange.is_obsolete:
             raise httpx.WriteTimeout("the call ended during the upload")
         yield body[start : start + CHUNK_BYTES]
 

@@ -11,6 +11,7 @@ With `RECEIVED_HEADER`, a 202 also has the results that have finished after that
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -31,9 +32,6 @@ MAX_POLL_GRACE_S = 160.0
 """The limit to which that time doubles with each timeout, until a response is prompt again."""
 MIN_UPLOAD_BYTES_PER_S = 1000
 """The least rate of an upload. Neither side times out one that keeps this rate."""
-MAX_LOSSES = 3
-"""A request that was lost this often is sent without polling. A load balancer may be spreading the
-polls over separate services."""
 
 
 class Polling:
@@ -42,28 +40,24 @@ class Polling:
     Attributes:
         token: Identifies the request while the service continues it, and is otherwise "".
         n_received: The number of results that have arrived under this token.
-        service_has_patience: Whether the service has shown that it applies the patience.
     """
 
     def __init__(self, patience_s: float | None, wants_parts: bool) -> None:
         self._patience_s = patience_s
         self._wants_parts = wants_parts
-        self._n_losses = self.n_received = 0
         self.token = ""
-        self.service_has_patience = False
+        self.n_received = 0
 
     @property
-    def is_on(self) -> bool:
-        """Whether the request asks to be polled."""
-        return self._n_losses < MAX_LOSSES and (self._patience_s is None or self._patience_s > 0)
+    def has_time(self) -> bool:
+        """Whether the call's patience allows for polls."""
+        return self._patience_s is None or self._patience_s > 0
 
-    def build_headers(self, wait_s: float) -> dict[str, str]:
+    def build_headers(self, wait_s: float, service_has_patience: bool) -> dict[str, str]:
         """Return the headers for the request or its next poll."""
-        if not self.is_on:
-            return {}
         patience = DEFAULT_PATIENCE if self._patience_s is None else f"{self._patience_s:g}"
         headers = {WAIT_HEADER: f"{wait_s:.3f}"}
-        if not (self.token and self.service_has_patience):
+        if not (self.token and service_has_patience):
             headers[PATIENCE_HEADER] = patience
         if self._wants_parts:
             headers[RECEIVED_HEADER] = str(self.n_received if self.token else 0)
@@ -74,23 +68,18 @@ class Polling:
         self.n_received = n_results + (self.n_received if token == self.token else 0)
         self.token = token
 
-    def lose(self) -> None:
-        """Note that the service no longer has the request, which must be sent again."""
-        self.token = ""
-        self._n_losses = self._n_losses + 1
-
 
 def make_cancel_headers(token: str) -> dict[str, str]:
     """Return the headers of a poll that cancels its request."""
     return {WAIT_HEADER: "0", POLL_HEADER: token}
 
 
-def parse_progress(body: Mapping[str, Any], now: float) -> Progress | None:
+def parse_progress(body: Mapping[str, Any]) -> Progress | None:
     """Return the progress that a 202 or 429 response reports, if any."""
     cause = body.get("cause")
     idle_s = body.get("idle_s")
     if not isinstance(cause, str):
         return None
-    return (
-        Progress(now - idle_s, cause) if isinstance(idle_s, int | float) else Progress(cause=cause)
-    )
+    if not isinstance(idle_s, int | float):
+        return Progress(cause=cause)
+    return Progress(time.monotonic() - idle_s, cause)

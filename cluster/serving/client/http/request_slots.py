@@ -13,7 +13,8 @@ from dataclasses import dataclass
 
 from cluster.errors import NotReady
 from cluster.serving.calls import CallOptions
-from cluster.serving.client.http.call import MIN_TIMEOUT_S, OutOfPatience
+from cluster.serving.client.http.exchange import OutOfPatience
+from cluster.serving.client.http.routes import MIN_TIMEOUT_S
 
 MAX_REQUESTS = 256
 """The requests in flight for each priority. Thousands would leave Serve's proxy no time to work."""

@@ -23,7 +23,6 @@ except ModuleNotFoundError:
         name="aiohttp",
     ) from None
 
-import time
 from collections.abc import AsyncIterator
 
 from cluster.errors import ConfigError, DeadlineExceeded, NotReady
@@ -32,7 +31,20 @@ from cluster.serving.call_merger import MergedCalls
 from cluster.serving.calls import CallOptions, EmitPart, ScoreResult
 from cluster.serving.client.address import Address
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
-from cluster.serving.client.http.call import (
+from cluster.serving.client.http.call import STREAM_REQUEST_ITEMS, ScoreCall
+from cluster.serving.client.http.call_state import OnlySinglesMerge
+from cluster.serving.client.http.exchange import Exchange, Pause, Send, Wait
+from cluster.serving.client.http.outcome import (
+    Outcome,
+    classify,
+    classify_failure,
+    classify_missing_route,
+)
+from cluster.serving.client.http.polling import POLL_BODY
+from cluster.serving.client.http.request_slots import RequestSlots, count_allowed_connections
+from cluster.serving.client.http.response import HttpResponse, parse_control_response, parse_model
+from cluster.serving.client.http.route_table import find_route_table_url, make_unrouted_error
+from cluster.serving.client.http.routes import (
     CANCEL_TIMEOUT_S,
     CHUNK_BYTES,
     CONNECT_TIMEOUT_S,
@@ -42,19 +54,15 @@ from cluster.serving.client.http.call import (
     MODEL_ROUTE,
     REWARD_PLAN_ROUTE,
     SCORE_PATH,
+    SCORE_ROUTE,
     SLEEP_ROUTE,
-    STREAM_REQUEST_ITEMS,
     TIMEOUT_MESSAGES,
     WAKE_ROUTE,
-    OnlySinglesMerge,
-    ScoreCall,
     to_request_timeout,
 )
-from cluster.serving.client.http.polling import POLL_BODY
-from cluster.serving.client.http.request_slots import RequestSlots, count_allowed_connections
-from cluster.serving.client.http.response import HttpResponse, parse_control_response, parse_model
-from cluster.serving.client.http.route_table import find_route_table_url, make_unrouted_error
+from cluster.serving.client.http.service_traits import ClientTraits
 from cluster.serving.client.http.upload_window import UploadWindow
+from cluster.serving.deadline import GRACE_S
 from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, ModelInfo, Score
 
@@ -93,7 +101,7 @@ class HttpTransport:
         self._on_outage = on_outage
         self._slots = RequestSlots()
         self._windows: defaultdict[int, UploadWindow] = defaultdict(UploadWindow)
-        self._merges_only_singles = False
+        self._traits = ClientTraits()
         watch_forks(self)
 
     async def model(self) -> ModelInfo:
@@ -141,7 +149,7 @@ class HttpTransport:
     async def score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
         """Score one call."""
         call = self._create_call(items, options)
-        await self._send_all(call, options, lambda: None)
+        await self._run_branch(call, call.take_next(), options)
         results = call.collect_results()
         self._note_progress(results)
         return results
@@ -149,7 +157,7 @@ class HttpTransport:
     def can_merge(self, items: list[Conversation], options: CallOptions) -> bool:
         """Return whether the service, as far as is known, takes this call merged with others."""
         is_single = len(items) == 1 and not options.groups
-        return is_single or not self._merges_only_singles
+        return is_single or not self._traits.merges_only_singles
 
     async def score_merged(self, calls: MergedCalls) -> None:
         """Score several calls in one request."""
@@ -158,7 +166,7 @@ class HttpTransport:
         try:
             await self._emit_results(call, calls.options, deliver)
         except OnlySinglesMerge:
-            self._merges_only_singles = True
+            self._traits.merges_only_singles = True
             raise
 
     async def score_each(
@@ -176,28 +184,30 @@ class HttpTransport:
 
         if not options.groups:  # The service counts a group's invalid members, so they wait.
             emit_new()
-        await self._send_all(call, options, emit_new)
+        await self._run_branch(call, call.take_next(), options, emit_new)
         emit_new()
 
-    async def _send_all(
-        self, call: ScoreCall, options: CallOptions, after_response: Callable[[], None]
+    async def _run_branch(
+        self,
+        call: ScoreCall,
+        exchange: Exchange | None,
+        options: CallOptions,
+        after_response: Callable[[], None] = lambda: None,
     ) -> None:
         """Run one branch of a call, and those that it starts."""
-        admitted = asyncio.Event()
         branches: list[asyncio.Task[None]] = []
 
-        def start_branches() -> None:
-            if self._slots.has_free(options.priority) and (branch := call.branch()):
-                sending = self._send_all(branch, options, after_response)
-                branches.append(asyncio.create_task(sending))
+        def add_branch() -> None:
+            if self._slots.has_free(options.priority) and (first := call.add_branch()):
+                branch = self._run_branch(call, first, options, after_response)
+                branches.append(asyncio.create_task(branch))
 
         try:
-            async with self._closing(call):
+            async with self._cancelling(call):
                 async with self._take_slot(options):
-                    call.reset_retries()
-                    while not call.is_finished:
-                        await self._send_next(call, admitted, start_branches)
-                        after_response()
+                    while exchange:
+                        await self._run_exchange(exchange, add_branch, after_response)
+                        exchange = call.take_next()
                 await asyncio.gather(*branches)
         finally:
             for each in branches:
@@ -206,21 +216,20 @@ class HttpTransport:
                 await asyncio.gather(*branches, return_exceptions=True)
 
     @contextlib.asynccontextmanager
-    async def _closing(self, call: ScoreCall) -> AsyncIterator[None]:
-        """Close a branch after the block. An exception cancels the requests of all branches."""
+    async def _cancelling(self, call: ScoreCall) -> AsyncIterator[None]:
+        """Cancel the requests of all branches if the block, or another branch, raises."""
         try:
             yield
         except (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit):
             call.abandon()
-            await self._send_cancellations(call.close())
+            await self._send_cancellations(call)
             raise
-        await self._send_cancellations(call.close())
+        await self._send_cancellations(call)
 
-    async def _send_cancellations(self, polls: Iterable[Mapping[str, str]]) -> None:
-        route = "POST", SCORE_PATH
+    async def _send_cancellations(self, call: ScoreCall) -> None:
         with contextlib.suppress(Exception):  # The service also drops a request that nobody polls.
-            for headers in polls:
-                await self._fetch(route, CANCEL_TIMEOUT_S, data=POLL_BODY, headers=headers)
+            for headers in call.pop_cancellations():
+                await self._fetch(SCORE_ROUTE, CANCEL_TIMEOUT_S, data=POLL_BODY, headers=headers)
 
     def _take_slot(self, options: CallOptions) -> contextlib.AbstractAsyncContextManager[None]:
         self._get_session()  # The slots belong to its event loop.
@@ -236,12 +245,9 @@ class HttpTransport:
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
         """Send requests as the results are read. A paused reader must not hold a slot."""
         call = self._create_call(items, options, STREAM_REQUEST_ITEMS)
-        admitted = asyncio.Event()
-        while not call.is_finished:
-            async with self._closing(call), self._take_slot(options):
-                call.reset_retries()
-                while not (call.is_finished or call.has_response):
-                    await self._send_next(call, admitted, lambda: None)
+        while exchange := call.take_next():
+            async with self._cancelling(call), self._take_slot(options):
+                await self._run_exchange(exchange)
             for i, result in call.pop_results():
                 self._note_progress([result])
                 yield i, result
@@ -253,52 +259,49 @@ class HttpTransport:
     ) -> ScoreCall:
         patience_s = options.patience.seconds or self._retry_timeout_s
         self._get_session()  # The window belongs to its event loop.
-        return ScoreCall(
-            self.url,
-            items,
-            options,
-            patience_s,
-            max_items,
-            time.monotonic,
-            on_outage=self._on_outage,
-            window=self._windows[options.priority],
-            overlaps=max_items is None,
-        )
+        window = self._windows[options.priority]
+        return ScoreCall(self.url, items, options, patience_s, window, max_items, self._on_outage)
 
-    async def _send_next(
-        self, call: ScoreCall, admitted: asyncio.Event, before_send: Callable[[], None]
+    async def _run_exchange(
+        self,
+        exchange: Exchange,
+        before_send: Callable[[], None] = lambda: None,
+        after_response: Callable[[], None] = lambda: None,
     ) -> None:
-        while wait_s := call.check_window(admitted.set):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await admitted.wait()
-            admitted.clear()
-        body = call.build_next_body()
-        if body is None:
-            return
-        before_send()
-        headers = call.build_headers()
+        woken = asyncio.Event()
+        with exchange:
+            while step := exchange.next_step(woken.set):
+                match step:
+                    case Wait(seconds):
+                        with contextlib.suppress(TimeoutError):
+                            async with asyncio.timeout(seconds):
+                                await woken.wait()
+                        woken.clear()
+                    case Pause(seconds):
+                        await self._pause(seconds)
+                    case Send():
+                        before_send()
+                        exchange.handle(await self._post(step, exchange))
+                        after_response()
+
+    async def _post(self, send: Send, exchange: Exchange) -> Outcome:
+        options: dict[str, Any] = {"headers": send.headers, "data": send.body}
         try:
-            async with asyncio.timeout(call.timeout_s) as timeout:
-                data: Any = body
-                if len(body) > CHUNK_BYTES:
-                    data = _iter_chunks(body, call, timeout)
-                    headers["Content-Length"] = str(len(body))
-                response = await self._fetch(("POST", SCORE_PATH), None, data=data, headers=headers)
+            async with asyncio.timeout(send.timeout_s) as timeout:
+                if len(send.body) > CHUNK_BYTES:
+                    options["headers"] = send.headers | {"Content-Length": str(len(send.body))}
+                    options["data"] = _iter_chunks(send, exchange, timeout)
+                response = await self._fetch(SCORE_ROUTE, None, **options)
             table = await self._fetch_route_table(SCORE_PATH, response)
         except aiohttp.InvalidURL as error:
             raise ConfigError(
                 f"aiohttp does not accept the URL {self.url}; use a host name or a full IP address"
             ) from error
         except (aiohttp.ClientError, TimeoutError) as error:
-            call.handle_failure(error)
-        else:
-            if table is None:
-                call.handle_response(response)
-            else:
-                call.handle_missing_route(response, table)
-        if call.pause_s:
-            await self._pause(call.pause_s)
+            return classify_failure(self.url, error)
+        if table is not None:
+            return classify_missing_route(self.url, response, table)
+        return classify(self.url, response, exchange.n_items, trusts_url=bool(self._on_outage))
 
     async def send_control_request(
         self, route: tuple[str, str], timeout_s: float | None, **params: int
@@ -390,13 +393,14 @@ class HttpTransport:
 
 
 async def _iter_chunks(
-    body: bytes, call: ScoreCall, timeout: asyncio.Timeout
+    send: Send, exchange: Exchange, timeout: asyncio.Timeout
 ) -> AsyncIterator[bytes]:
-    timeout_s = call.timeout_s
-    for start in range(0, len(body), CHUNK_BYTES):
-        yield body[start : start + CHUNK_BYTES]
+    """Yield a body, and restart `timeout` whenever the connection has taken a chunk."""
+    for start in range(0, len(send.body), CHUNK_BYTES):
+        yield send.body[start : start + CHUNK_BYTES]
+        seconds = min(send.timeout_s, exchange.left_s + GRACE_S)
         with contextlib.suppress(RuntimeError):  # The request has ended.
-            timeout.reschedule(time.monotonic() + min(timeout_s, call.time_left_s))
+            timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
 
 def _make_response_class(in_flight: set[asyncio.Transport]) -> type[aiohttp.ClientResponse]:
