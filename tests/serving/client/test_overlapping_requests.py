@@ -1,6 +1,7 @@
 """The requests of one HTTP call overlap, in both clients and over real connections."""
 
 import asyncio
+import signal
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +29,24 @@ QUICK_POLLS_S = 10
 """With this patience, a request is polled after a second."""
 
 
+async def cancel_on_disconnect(app, scope, receive, send):
+    """Serve a request as Serve's proxy and a job's gateway do."""
+    messages = asyncio.Queue()
+    is_answered = False
+
+    async def note_answer(message):
+        nonlocal is_answered
+        is_answered = True
+        await send(message)
+
+    handler = asyncio.create_task(app(scope, messages.get, note_answer))
+    while (message := await receive())["type"] != "http.disconnect":
+        messages.put_nowait(message)
+    if not is_answered:
+        handler.cancel()
+    await asyncio.wait([handler])
+
+
 class Service:
     """Holds each request until `n_awaited` have arrived. A sample's reward is its prompt."""
 
@@ -53,7 +72,7 @@ class Service:
             if token := headers.get(b"x-reward-poll"):
                 is_cancellation = headers[b"x-reward-wait-s"] == b"0"
                 (self.cancelled if is_cancellation else self.polled).add(token)
-            await app(scope, receive, send)
+            await cancel_on_disconnect(app, scope, receive, send)
 
         return note_polls
 
@@ -216,7 +235,7 @@ def test_the_deadline_fails_only_the_unfinished_request(connect, service):
 
     results = connect(service.url).score(CHATS, deadline_s=10)
 
-    assert [type(result) for result in results] == [DeadlineExceeded] * 2 + [Score] * 6
+    assert Counter(type(result) for result in results) == {DeadlineExceeded: 2, Score: 6}
 
 
 def test_a_service_with_room_for_one_request_gets_them_in_turn(connect, service, listen):
@@ -257,6 +276,46 @@ def test_a_body_that_is_too_large_for_the_link_is_halved(connect, service, liste
 
     assert rewards_of(results) == REWARDS
     assert len(service.requests) > 1
+
+
+@pytest.mark.slow
+def test_a_moving_upload_may_outlast_the_patience(connect, service, listen):
+    service.n_awaited = 0
+    url = listen(service.build_app())
+    chats = [(prompt, "x" * 1_600_000) for prompt, _ in CHATS]
+
+    with limited_link(url, bytes_per_s=10**6) as link:
+        results = connect(link.url, patience_s=10).score(chats)
+
+    assert rewards_of(results) == REWARDS
+
+
+@pytest.mark.slow
+def test_the_deadline_stops_a_moving_upload(connect, service):
+    n_bytes = 7_000_000
+
+    with limited_link(service.url, bytes_per_s=400_000) as link:
+        [result] = connect(link.url).score([("1", "x" * n_bytes)], deadline_s=5)
+
+    assert isinstance(result, DeadlineExceeded)
+    assert service.requests == []
+
+
+@pytest.mark.thorough
+def test_ctrl_c_ends_the_requests_of_all_threads(service):
+    service.n_awaited = N_REQUESTS + 1
+
+    def interrupt():
+        until(lambda: service.n_running == N_REQUESTS)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    with HttpClient(service.url, patience_s=QUICK_POLLS_S) as client:
+        threading.Thread(target=interrupt).start()
+        with pytest.raises(KeyboardInterrupt):
+            client.score(CHATS)
+
+        until(lambda: service.n_running == 0)
+    assert len(service.requests) == N_REQUESTS
 
 
 async def test_a_jobs_gateway_reports_a_slow_upload_as_the_ingress_does(virtual_time):

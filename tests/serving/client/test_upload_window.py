@@ -193,6 +193,20 @@ async def test_each_quick_call_takes_one_request_and_is_scored_once(network, n_s
     assert network.n_scored == 32 * MB // SAMPLE_BYTES
 
 
+async def test_a_call_stops_overlapping_once_a_balancer_has_lost_a_token(network):
+    network.serve(n_services=31, max_items=1)
+    network.scoring_s = 15
+    async with AsyncHttpClient(URL) as client:
+        call = asyncio.create_task(client.score(make_chats(megabytes=0.4), strict=True))
+        await asyncio.sleep(120)
+        n_sent = len(network.sent)
+        await asyncio.sleep(45)
+
+        requests_per_sample = 7  # Three bodies whose polls are lost, and one without polling.
+        assert 0 < len(network.sent) - n_sent <= requests_per_sample + 1
+        await call
+
+
 async def test_cancelled_calls_leave_the_window_and_the_service(network):
     network.bytes_per_s = 10 * MB
     network.scoring_s = 100

@@ -88,7 +88,8 @@ class CallState:
             pause_s = 0.0
             if not self.queue and self._n_branches == 1:
                 pause_s = self._requeue_outdated()
-            if self.queue and not self.is_abandoned:
+            is_needed = self._n_branches <= self._max_branches and not self.is_abandoned
+            if self.queue and is_needed:
                 return self.queue.pop(), pause_s
             self._n_branches -= 1
             return [], 0.0
@@ -108,9 +109,18 @@ class CallState:
             self._n_branches -= 1
             self._max_branches = self._n_branches
 
+    def stop_overlap(self) -> None:
+        """Let all branches but one end after their current requests."""
+        with self._lock:
+            self._max_branches = 1
+
     def split(self, request: Request, divide_group: bool) -> Request:
         with self._lock:
             return self.queue.split(request, divide_group)
+
+    def drop_new_keys(self) -> bool:
+        with self._lock:
+            return self.queue.drop_new_keys()
 
     def store(self, results: Mapping[int, ScoreResult]) -> None:
         with self._lock:

@@ -218,7 +218,7 @@ class Exchange:
             case Finished():
                 self._handle_results(outcome)
             case Empty() if was_poll:
-                self._traits.n_lost_tokens += 1
+                self._handle_lost_token()
             case Retry():
                 self._handle_failure(outcome, was_poll)
             case TooLarge():
@@ -340,6 +340,13 @@ class Exchange:
         if self._timer.left_s <= 0:  # The service is of 0.4.0.
             self._expire(self._timer.make_error())
 
+    def _handle_lost_token(self) -> None:
+        self._traits.n_lost_tokens += 1
+        # Without a failure, the cause is a balancer. Requests that queue behind each other would
+        # then be polled, lost and scored again.
+        if not self._traits.has_failed_poll:
+            self._state.stop_overlap()
+
     def _handle_results(self, finished: Finished) -> None:
         self._settings.window.accept(self._upload)
         if pause_s := finished.retry_after_s:
@@ -349,8 +356,10 @@ class Exchange:
             if now + pause_s < self._resend_until:
                 self._pause_s = pause_s
                 return
-        if finished.has_unknown_keys and self._state.queue.drop_new_keys():
-            return
+        if finished.has_unknown_keys and not self._traits.rejects_new_keys:
+            self._traits.rejects_new_keys = True
+            if self._state.drop_new_keys():
+                return
         self._store(dict(enumerate(finished.results)))
         self._state.finish(self.request, finished.versions, self._sent_tick)
         self.request = []
@@ -376,6 +385,7 @@ class Exchange:
     # Failures.
 
     def _handle_failure(self, failure: Retry, was_poll: bool) -> None:
+        self._traits.has_failed_poll |= was_poll
         self._count_doubtful(failure)
         is_backpressure = failure.cause in (Cause.FULL, Cause.RATE_LIMIT)
         if self._settings.on_outage and not is_backpressure:

@@ -56,6 +56,7 @@ class RequestQueue:
         self._sample_ids = {i: id_ for id_, i in enumerate(order, first_id)}
         self.ungrouped: set[int] = set()
         self.max_bytes = math.inf
+        self._had_new_keys = False
 
     def __len__(self) -> int:
         return len(self._stack)
@@ -99,12 +100,12 @@ class RequestQueue:
         return request[:half]
 
     def drop_new_keys(self) -> bool:
-        """Omit the keys that a service before 0.3.0 rejects, and return whether any was used."""
+        """Omit the keys that a service before 0.3.0 rejects, and return whether there were any."""
         items = {i: without_joined(item) for i, item in self._items.items()}
-        was_used = bool(self._ids) or items != self._items
+        self._had_new_keys |= bool(self._ids) or items != self._items
         self._items = items
         self._ids = {}
-        return was_used
+        return self._had_new_keys
 
 
 def list_indices(request: Request) -> list[int]:

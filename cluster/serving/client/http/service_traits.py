@@ -11,6 +11,8 @@
 | `unrouted_s` | the same, for this long | a request | never |
 | `service_has_patience` | the `cause` in a first response | a request | it is sent again |
 | `n_lost_tokens` | a poll gets no results | a request | never |
+| `has_failed_poll` | a poll fails, as in a restart | a request | never |
+| `rejects_new_keys` | it names an item's keys as unknown | a request | never |
 
 What a client learns about its link and the service's room is in `upload_window.py`.
 """
@@ -92,6 +94,8 @@ class RequestTraits:
 
     service_has_patience: bool = False
     n_lost_tokens: int = 0
+    has_failed_poll: bool = False
+    rejects_new_keys: bool = False
     unrouted_s: float = 0.0
 
     @property
