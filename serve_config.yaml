@@ -11,7 +11,7 @@ http_options:
   # args.http.open_to_network. REWARD_CLUSTER_ADMIN_KEYS restricts /sleep and /wake_up.
   host: 127.0.0.1
   port: 8000
-  request_timeout_s: 330      # at least args.http.deadline_s + args.http.body_timeout_s
+  request_timeout_s: 330      # more than args.http.deadline_s plus the time of an upload
   keep_alive_timeout_s: 75    # longer than the reverse proxy's idle timeout
 logging_config:
   encoding: JSON
