@@ -7,7 +7,6 @@ Field annotations carry the bounds, which `cluster.config.loader` enforces when 
 
 from __future__ import annotations
 
-import copyreg
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 from annotated_types import Ge, Interval
 from pydantic import BeforeValidator
 
+from cluster.config.given import DefaultFloat, TracksOmitted
 from cluster.config.judges import CriterionConfig as CriterionConfig
 from cluster.config.judges import JudgeConfig as JudgeConfig
 from cluster.config.loader import STRICT, Count, NotNegative, Positive, Text
@@ -269,12 +269,11 @@ class TransformConfig(Stored):
     `squares` (the sum of squared deviations)."""
 
 
-_UNSET_BODY_TIMEOUT_S = 30.0
-"""Its identity tells the default from a user's 30."""
+_BODY_TIMEOUT_S = DefaultFloat(30.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HttpConfig(Stored):
+class HttpConfig(TracksOmitted):
     """Settings of the HTTP ingress. The host and port are set in Serve's `http_options`."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
@@ -287,7 +286,7 @@ class HttpConfig(Stored):
     """Allow serving without API keys on an address that other machines can reach."""
     max_body_bytes: Count = 8 * 2**20
     """Maximum size of a request body in bytes."""
-    body_timeout_s: Positive = _UNSET_BODY_TIMEOUT_S
+    body_timeout_s: Positive = _BODY_TIMEOUT_S
     """Seconds by which the upload of a request body may fall behind 1 kB/s, before it gets 408. If
     you set this, it limits the whole upload, at any rate. Time inside the service is left out."""
     max_slow_bodies: Count = 128
@@ -330,18 +329,11 @@ class HttpConfig(Stored):
     (comma-separated). If there are admin keys, `/sleep` and `/wake_up` require one. Admin keys are
     also accepted for scoring."""
 
-    @property
-    def limits_whole_upload(self) -> bool:
-        """Whether `body_timeout_s` has been set, so that it also ends an upload that is moving."""
-        return self.body_timeout_s is not _UNSET_BODY_TIMEOUT_S
+    def __post_init__(self) -> None:
+        self._record_omitted()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        values = {each.name: getattr(self, each.name) for each in fields(self)}
-        if not self.limits_whole_upload:
-            del values[
-                "body_timeout_s"
-            ]  # It is then restored as the default, which keeps it unset.
-        return copyreg.__newobj__, (type(self),), (None, values)  # type: ignore[attr-defined]
+    def __setstate__(self, state: Any) -> None:
+        self._restore(state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -108,7 +108,8 @@ class StallTimer:
 
     def extend(self, seconds: float) -> None:
         """Leave out a time during which this process could not listen."""
-        self._progress = self._progress._replace(at=self._progress.at + seconds)
+        at = min(self._progress.at + seconds, self._clock())
+        self._progress = self._progress._replace(at=at)
 
     def make_error(self) -> DeadlineExceeded:
         """Return the result of the items that are unscored when the timer expires."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from cluster.config import HttpConfig
+from cluster.config.given import is_given
 from cluster.errors import Overloaded, TooSlow
 from cluster.serving.client.http.polling import MIN_UPLOAD_BYTES_PER_S
 
@@ -125,8 +126,9 @@ class UploadTimer:
 
     def _drop_expired(self) -> None:
         seconds = self._config.body_timeout_s
+        limits_whole_upload = is_given(self._config, "body_timeout_s")
         for upload in list(self._uploads):
-            if self._config.limits_whole_upload and upload.age_s >= seconds:
+            if limits_whole_upload and upload.age_s >= seconds:
                 self._drop(
                     upload,
                     f"it took over {seconds:g} s; send smaller requests, or raise "

@@ -16,6 +16,7 @@ from support.serving import until
 from cluster import AsyncHttpClient, HttpClient, Score, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
+from cluster.serving.http import polled_requests
 from cluster.serving.http.app import build_http_app
 from cluster.serving.http.polled_requests import PolledRequests
 from cluster.serving.jobs.gateway import Gateway
@@ -301,20 +302,24 @@ def test_the_deadline_stops_a_moving_upload(connect, service):
     assert service.requests == []
 
 
-@pytest.mark.thorough
-def test_ctrl_c_ends_the_requests_of_all_threads(service):
+@pytest.mark.slow
+@pytest.mark.parametrize("closes", [False, True])
+def test_ctrl_c_ends_the_requests_of_all_threads(service, closes, monkeypatch):
+    monkeypatch.setattr(polled_requests, "ABANDONED_AFTER_S", 10**6)
     service.n_awaited = N_REQUESTS + 1
 
     def interrupt():
         until(lambda: service.n_running == N_REQUESTS)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-    with HttpClient(service.url, patience_s=QUICK_POLLS_S) as client:
-        threading.Thread(target=interrupt).start()
-        with pytest.raises(KeyboardInterrupt):
-            client.score(CHATS)
+    client = HttpClient(service.url, patience_s=5 * QUICK_POLLS_S)
+    threading.Thread(target=interrupt).start()
+    with pytest.raises(KeyboardInterrupt):
+        client.score(CHATS)
+    if closes:
+        client.close()
 
-        until(lambda: service.n_running == 0)
+    until(lambda: service.n_running == 0)
     assert len(service.requests) == N_REQUESTS
 
 

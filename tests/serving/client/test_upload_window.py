@@ -14,10 +14,11 @@ from support.network import (
     Network,
     make_chats,
     score_step,
+    score_through,
     start_calls,
 )
 
-from cluster import AsyncHttpClient, rewards_of
+from cluster import AsyncHttpClient, Score, rewards_of
 from cluster.errors import DeadlineExceeded, NotReady
 from cluster.lab.virtual_time import advance_clock
 from cluster.serving.client.http.response import HttpResponse
@@ -81,6 +82,47 @@ async def test_a_step_finishes_within_a_limit_on_each_upload(
     network.bytes_per_s = bytes_per_s
 
     await score_step(megabytes=megabytes, size=size, patience_s=60)
+
+
+@pytest.mark.parametrize("size", [CALL_SIZE, WHOLE_STEP], ids=["calls", "one call"])
+async def test_a_deadline_on_a_slow_link_fails_only_the_later_samples(network, size):
+    network.bytes_per_s = 1.25 * MB
+    async with AsyncHttpClient(URL) as client:
+        step = start_calls(client, make_chats(megabytes=48), size, deadline_s=30)
+        results = [result for call in await asyncio.gather(*step) for result in call]
+
+    assert sum(isinstance(result, Score) for result in results) > len(results) / 2
+
+
+async def test_a_short_outage_after_a_long_upload_is_retried(network):
+    network.bytes_per_s = 0.1 * MB
+    network.gateway_timeout = 80, HttpResponse(502, b"Bad Gateway")
+    outage_at = time.monotonic() + 80
+
+    def fail_during_outage(sent):
+        is_down = outage_at - 0.5 < sent.at < outage_at + 2
+        network.gateway_timeout = (None, None) if is_down else network.gateway_timeout
+        return HttpResponse(502, b"Bad Gateway") if is_down else None
+
+    network.gateway = fail_during_outage
+
+    await score_step(megabytes=12, size=WHOLE_STEP, patience_s=60)
+
+
+async def test_an_outage_behind_a_gateway_that_reads_each_body_ends_the_call():
+    async def read_and_fail(body, headers):
+        await asyncio.sleep(len(body) / 10_000)
+        return HttpResponse(502, b"Bad Gateway")
+
+    async with asyncio.timeout(200):
+        with pytest.raises(NotReady, match="gave up"):
+            await score_through(read_and_fail, [("1", "x" * 300_000)], patience_s=60)
+
+
+async def test_a_silent_service_is_given_up_after_about_the_patience():
+    async with asyncio.timeout(660):
+        with pytest.raises(NotReady, match="gave up"):
+            await score_through(lambda *_: asyncio.Future(), [("1", "x" * MB)], patience_s=600)
 
 
 async def test_small_bodies_take_turns_once_they_have_been_too_slow(network):
@@ -166,19 +208,20 @@ async def test_waiting_for_room_costs_no_patience_while_the_service_scores(netwo
 
 
 async def test_urgent_small_and_control_calls_are_sent_while_a_step_waits(network):
-    network.serve(max_tokens_per_request=200 * TOKENS_PER_MB)
     network.bytes_per_s = 0.5 * MB
     async with AsyncHttpClient(URL) as client:
-        step = start_calls(client, make_chats(megabytes=72), size=4 * CALL_SIZE)
+        step = start_calls(client, make_chats(megabytes=24), size=4 * CALL_SIZE)
         await asyncio.sleep(1)
         n_sent = len(network.sent)
         assert n_sent < len(step)
 
-        await client.score(make_chats(megabytes=1), strict=True, priority=1)
-        await client.score([("1", "short")], strict=True)
-        assert await client.ready()
+        urgent = client.score(make_chats(megabytes=1), strict=True, priority=1)
+        small = client.score([("1", "short")], strict=True)
+        others = asyncio.gather(urgent, small, client.ready())
+        await asyncio.sleep(0.5)
 
         assert len(network.sent) == n_sent + 3
+        await others
         for call in step:
             call.cancel()
 
@@ -229,14 +272,15 @@ async def test_a_deadline_ends_a_moving_upload_and_the_wait_in_the_window(networ
         step = start_calls(client, make_chats(megabytes=72), deadline_s=5)
         results = await asyncio.gather(*step)
 
-    assert {type(result) for call in results for result in call} == {DeadlineExceeded}
+    assert {type(result) for result in results[-1]} == {DeadlineExceeded}
     assert len(network.sent) < len(step)
 
 
 async def test_waiting_calls_do_not_each_wait_for_an_outage_anew(network):
     network.is_down = True
-    async with AsyncHttpClient(URL, patience_s=15) as client, asyncio.timeout(31):
-        step = start_calls(client, make_chats(megabytes=140))
+    limit_s = 15 + 2 * 10 + 1  # The last attempt and its probe each fail after 10 s.
+    async with AsyncHttpClient(URL, patience_s=15) as client, asyncio.timeout(limit_s):
+        step = start_calls(client, make_chats(megabytes=72))
         errors = await asyncio.gather(*step, return_exceptions=True)
 
     assert {type(error) for error in errors} == {NotReady}

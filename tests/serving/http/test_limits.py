@@ -6,7 +6,6 @@ import pickle
 import subprocess
 import sys
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -104,7 +103,7 @@ async def test_a_moving_upload_is_ended_only_by_a_timeout_that_was_set(
     virtual_time, open_reader, settings, bytes_per_s, outcome
 ):
     parsed = parse_config(HttpConfig, settings)
-    upload = open_reader(pickle.loads(pickle.dumps(replace(parsed, max_items=1))))
+    upload = open_reader(pickle.loads(pickle.dumps(parsed)))
 
     assert await upload(send_slowly(bytes_per_s, seconds=100, n_first_bytes=10**6)) == outcome
 

@@ -4,8 +4,8 @@ A call is split into requests, which up to eight *branches* send at once, each o
 `Exchange` takes one request through its attempts: it sends the body, polls if the service needs
 over ten seconds, and retries after a temporary failure. `classify` turns each response into an
 `Outcome`, and `service_traits.py` keeps what the responses reveal about the server. A body waits in
-the client's `UploadWindow` only if too many bytes are unanswered, or the service is full. At the
-end, requests are sent again if a later one shows that the weights or the reward plan have changed.
+the client's `UploadWindow` while the link is busy, too many bytes are unanswered or the service is
+full. At the end, requests are sent again if the weights or the reward plan have changed.
 """
 
 from __future__ import annotations
@@ -98,6 +98,10 @@ class ScoreCall:
     def remove_branch(self, first: Exchange) -> None:
         """Leave the request of a branch that could not start to the others."""
         self._state.remove_branch(first.request)
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self._state.is_abandoned
 
     def abandon(self) -> None:
         """Make all branches end without their results."""

@@ -209,7 +209,8 @@ class HttpClient(Client):
 
         def run() -> None:
             try:
-                self._run_branch(call, first)
+                with self._connections.delaying_close(while_=lambda: call.is_abandoned):
+                    self._run_branch(call, first)
             except BaseException as error:
                 future.set_exception(error)
             else:
@@ -257,10 +258,11 @@ class HttpClient(Client):
     def _post(self, send: Send, exchange: Exchange) -> Outcome:
         options: dict[str, Any] = {"headers": send.headers, "content": send.body}
         if self._given_client is None:
-            options["timeout"] = _make_timeout(send.timeout_s)
+            timeouts = _make_timeout(send.timeout_s).as_dict()
+            options["extensions"] = {"timeout": timeouts}
             if len(send.body) > CHUNK_BYTES:
                 options["headers"] = send.headers | {"Content-Length": str(len(send.body))}
-                options["content"] = _iter_chunks(send.body, exchange)
+                options["content"] = _iter_chunks(send.body, exchange, timeouts)
         try:
             sent = self._client.post(SCORE_PATH, **options)
             response = HttpResponse(sent.status_code, sent.content, sent.headers.get("Retry-After"))
@@ -318,11 +320,16 @@ def _reconnect(
     return copied
 
 
-def _iter_chunks(body: bytes, exchange: Exchange) -> Iterator[bytes]:
-    for start in range(0, len(body), CHUNK_BYTES):
-        if exchange.is_obsolete:
-            raise httpx.WriteTimeout("the call ended during the upload")
-        yield body[start : start + CHUNK_BYTES]
+def _iter_chunks(
+    body: bytes, exchange: Exchange, timeouts: dict[str, float | None]
+) -> Iterator[bytes]:
+    """Yield a body, and keep the read timeout, which starts after it, within the deadline."""
+    try:
+        for chunk in exchange.iter_chunks(body):
+            yield chunk
+            timeouts["read"] = exchange.timeout_s
+    except TimeoutError as error:
+        raise httpx.WriteTimeout(str(error)) from None
 
 
 def _make_timeout(seconds: float) -> httpx.Timeout:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from cluster.forks import ForkSafeLock, keep_forever, watch_forks
 from cluster.serving.client.address import Address, httpx
@@ -17,6 +19,8 @@ class Connections:
         self._windows: defaultdict[int, UploadWindow] = defaultdict(UploadWindow)
         self._lock = ForkSafeLock()
         self._client: httpx.Client | None = None
+        self._delays: set[Callable[[], bool]] = set()
+        self._is_closing = False
         watch_forks(self)
 
     def get_client(self) -> httpx.Client:
@@ -35,12 +39,33 @@ class Connections:
         with self._lock:
             return self._windows[priority]
 
+    @contextmanager
+    def delaying_close(self, while_: Callable[[], bool]) -> Iterator[None]:
+        """If `while_()` holds when `close` is called, close only after this block.
+
+        After Ctrl-C, a call's other threads still have to learn their tokens and cancel them.
+        """
+        with self._lock:
+            self._delays.add(while_)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._delays.remove(while_)
+            if self._is_closing:
+                self.close()
+
     def close(self) -> None:
         """Close this process's connections permanently."""
-        self.get_client().close()
+        with self._lock:
+            self._is_closing = True
+            is_delayed = any(holds() for holds in self._delays)
+        if not is_delayed:
+            self.get_client().close()
 
     def _reset_after_fork(self) -> None:
         self._windows = defaultdict(UploadWindow)
+        self._delays = set()
         if self._client is not None and not self._client.is_closed:
             keep_forever(self._client)
             self._client = None

@@ -2,6 +2,9 @@
 
 The service applies the call's deadline or patience, so an exchange only checks that it responds. A
 running service documents the protocol at `/openapi.json`.
+
+A body that fails after its response was due is *late*: the link may be slow, or the service down.
+Buffers can hide an upload's progress, so a *probe*, an empty request, decides before the retry.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from shlex import quote
 from typing import NamedTuple, Self
@@ -19,6 +22,7 @@ from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client import identity
 from cluster.serving.client.http.call_state import CallState, NotMergeable, OnlySinglesMerge
 from cluster.serving.client.http.outcome import (
+    BACKPRESSURE_CAUSES,
     Cause,
     Empty,
     Expired,
@@ -39,7 +43,12 @@ from cluster.serving.client.http.polling import (
 from cluster.serving.client.http.request import make_body
 from cluster.serving.client.http.request_queue import MAX_BODY_BYTES, Request, list_indices
 from cluster.serving.client.http.route_table import STARTUP_GRACE_S
-from cluster.serving.client.http.routes import DEFAULT_TIMEOUT_S, JSON_HEADERS, MIN_TIMEOUT_S
+from cluster.serving.client.http.routes import (
+    CHUNK_BYTES,
+    DEFAULT_TIMEOUT_S,
+    JSON_HEADERS,
+    MIN_TIMEOUT_S,
+)
 from cluster.serving.client.http.service_traits import (
     CallTraits,
     RequestTraits,
@@ -62,6 +71,7 @@ it can break the connection, and the client then never sees the rejection.
 MAX_LOST_REQUESTS = 60
 """The retries after `too_slow`, or a plain 500, with which any other server may also answer."""
 CHECK_INTERVAL_S = 1.0
+"""How often a body that waits in the window asks again."""
 
 
 class OutOfPatience(Exception):
@@ -113,7 +123,7 @@ class _Attempt(NamedTuple):
 
     sent_at: float = 0.0
     wait_s: float = 0.0
-    grace_s: float = 0.0
+    poll_grace_s: float = 0.0
     timeout_s: float = 0.0
 
 
@@ -150,6 +160,8 @@ class Exchange:
         self._n_lost = 0
         self._resend_until: float | None = None
         self._late_failure: Retry | None = None
+        self._has_timed_out = False
+        self._was_excused = False
 
     def __enter__(self) -> Self:
         self._note_own_progress()
@@ -168,10 +180,23 @@ class Exchange:
         deadline = self._settings.options.deadline
         return math.inf if deadline is None else deadline - time.monotonic()
 
+    def iter_chunks(self, body: bytes) -> Iterator[bytes]:
+        """Yield a body above `CHUNK_BYTES`, as the connection takes it.
+
+        Raises:
+            TimeoutError: The call has ended, or is past its deadline.
+        """
+        for start in range(0, len(body), CHUNK_BYTES):
+            if self._state.is_abandoned or self.left_s < -GRACE_S:
+                raise TimeoutError("the call ended during the upload")
+            end = min(start + CHUNK_BYTES, len(body))
+            yield body[start:end]
+            self._settings.window.note_writing(self._upload, len(body) - end)
+
     @property
-    def is_obsolete(self) -> bool:
-        """Whether an upload should stop, because its call has ended or is past its deadline."""
-        return self._state.is_abandoned or self.left_s < 0
+    def timeout_s(self) -> float:
+        """The timeout of the last `Send`, if it were restarted now."""
+        return max(min(self._attempt.timeout_s, self.left_s + GRACE_S), 0.001)
 
     def next_step(self, wake: Callable[[], object]) -> Wait | Pause | Send | None:
         """Return what to do next, or None at the end. Another thread may call `wake`.
@@ -206,7 +231,8 @@ class Exchange:
         if self._late_failure:
             self._handle_probe(outcome, self._late_failure)
             return
-        self._learn(outcome)
+        self._note_timing(outcome)
+        self._note_reports(outcome)
         was_poll = bool(self._polling.token)
         if not (outcome.keeps_token or isinstance(outcome, Pending)):
             self._polling.token = ""
@@ -270,9 +296,9 @@ class Exchange:
 
     def _send(self, body: bytes) -> Send:
         wait_s = self._timer.interval_s
-        grace_s = self._call_traits.poll_grace_s
         timeout_s = self._limit_timeout(wait_s + self._compute_grace_s())
-        self._attempt = _Attempt(time.monotonic(), wait_s, grace_s, timeout_s)
+        poll_grace_s = self._call_traits.poll_grace_s
+        self._attempt = _Attempt(time.monotonic(), wait_s, poll_grace_s, timeout_s)
         options = self._settings.options
         headers = dict(JSON_HEADERS)
         if options.phase:
@@ -307,16 +333,18 @@ class Exchange:
 
     # Responses.
 
-    def _learn(self, outcome: Outcome) -> None:
+    def _note_timing(self, outcome: Outcome) -> None:
         attempt = self._attempt
         elapsed_s = time.monotonic() - attempt.sent_at
-        if not (isinstance(outcome, Retry) and outcome.cause is Cause.NO_RESPONSE):
-            if elapsed_s < attempt.wait_s + POLL_GRACE_S:
-                self._call_traits.note_prompt_response()
-        elif elapsed_s >= attempt.timeout_s:
-            self._call_traits.note_timeout(attempt.grace_s)
+        has_response = not (isinstance(outcome, Retry) and outcome.cause is Cause.NO_RESPONSE)
+        if has_response and elapsed_s < attempt.wait_s + POLL_GRACE_S:
+            self._call_traits.note_prompt_response()
+        self._has_timed_out = not has_response and elapsed_s >= attempt.timeout_s
+        if self._has_timed_out:
             # The upload was moving for the rest of the time, or the event loop was blocked.
             self._timer.extend(elapsed_s - attempt.timeout_s)
+
+    def _note_reports(self, outcome: Outcome) -> None:
         if outcome.transforms:
             self._state.service_transforms = list(outcome.transforms)
         if progress := outcome.progress:
@@ -387,20 +415,25 @@ class Exchange:
     def _handle_failure(self, failure: Retry, was_poll: bool) -> None:
         self._traits.has_failed_poll |= was_poll
         self._count_doubtful(failure)
-        is_backpressure = failure.cause in (Cause.FULL, Cause.RATE_LIMIT)
+        is_backpressure = failure.cause in BACKPRESSURE_CAUSES
         if self._settings.on_outage and not is_backpressure:
             self._settings.on_outage(failure.reason)
+        late_s = 0.0 if was_poll else self._measure_lateness()
+        if late_s:
+            self._excuse_upload(failure, late_s)
+            if not is_backpressure and failure.cause is not Cause.TOO_SLOW:
+                self._late_failure = failure
+                return
+        if self._has_timed_out:
+            self._call_traits.note_timeout(self._attempt.poll_grace_s)
         if self._polling.token:
             self._set_pause(failure)
             return
-        late_s = 0.0 if was_poll else self._measure_lateness()
-        if is_backpressure:
-            self._note_backpressure(failure, late_s)
+        if failure.cause is Cause.FULL:
+            self._timer.update(Progress(get_progress(self._settings.url).at))
+            self._settings.window.reject(self._upload)
         elif failure.cause is Cause.TOO_SLOW:
             self._slow_down()
-        elif late_s:
-            self._late_failure = failure
-            return
         self._prepare_retry(failure)
 
     def _count_doubtful(self, failure: Retry) -> None:
@@ -424,14 +457,21 @@ class Exchange:
             return 0.0
         return max(0.0, time.monotonic() - self._attempt.sent_at - self._attempt.wait_s)
 
-    def _note_backpressure(self, failure: Retry, late_s: float) -> None:
-        window = self._settings.window
-        if late_s:  # That time went into the upload.
-            self._timer.extend(late_s)
-            window.accept(self._upload)
-        if failure.cause is Cause.FULL:
-            self._timer.update(Progress(get_progress(self._settings.url).at))
-            window.reject(self._upload)
+    def _excuse_upload(self, failure: Retry, late_s: float) -> None:
+        """Leave a long upload out of the patience.
+
+        After other failures than a 429, that happens once, or an outage behind a gateway that first
+        reads each body would never end the call.
+        """
+        is_backpressure = failure.cause in BACKPRESSURE_CAUSES
+        was_writing = self._upload.written_at > self._attempt.sent_at + self._attempt.wait_s
+        has_uploaded = was_writing or failure.cause is not Cause.NO_RESPONSE
+        if not has_uploaded or (self._was_excused and not is_backpressure):
+            return
+        self._was_excused |= not is_backpressure
+        self._timer.extend(late_s)
+        if is_backpressure or was_writing:  # The same holds for the bodies that wait behind it.
+            self._settings.window.moved_at = time.monotonic()
 
     def _handle_probe(self, outcome: Outcome, failure: Retry) -> None:
         """Take the outcome of an empty request. If the service responds, the link was at fault."""
@@ -439,6 +479,8 @@ class Exchange:
         is_full = isinstance(outcome, Retry) and outcome.cause is Cause.FULL
         if is_full or isinstance(outcome, Empty):
             self._slow_down()
+            if self._has_timed_out:
+                self._call_traits.note_timeout(self._attempt.poll_grace_s)
         self._prepare_retry(failure)
 
     def _slow_down(self) -> None:

@@ -112,6 +112,9 @@ class Cause(Enum):
     UNAVAILABLE = auto()
 
 
+BACKPRESSURE_CAUSES = (Cause.FULL, Cause.RATE_LIMIT)
+
+
 @dataclass(slots=True)
 class Retry(Outcome):
     """A temporary failure.

@@ -31,7 +31,7 @@ POLL_GRACE_S = 10.0
 MAX_POLL_GRACE_S = 160.0
 """The limit to which that time doubles with each timeout, until a response is prompt again."""
 MIN_UPLOAD_BYTES_PER_S = 1000
-"""The least rate of an upload. Neither side times out one that keeps this rate."""
+"""The least rate of an upload. The service does not time out one that keeps this rate."""
 
 
 class Polling:

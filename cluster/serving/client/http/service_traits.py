@@ -4,7 +4,7 @@
 |---|---|---|---|
 | the service's progress | a score, or a 202 or 429 | a URL, in this process | the next report |
 | `merges_only_singles` | it rejects the key `calls` | a client | never |
-| `expects_poll` is false | a request times out before any 202 | a call | a 202 |
+| `expects_poll` is false | a timeout before any 202, unless a probe fails | a call | a 202 |
 | `has_polled` | a 202 | a call | never |
 | `poll_grace_s` has grown | a request times out after a 202 | a call | a prompt response |
 | `was_unrouted` | Serve's proxy has only other routes | a call | never |

@@ -62,7 +62,6 @@ from cluster.serving.client.http.routes import (
 )
 from cluster.serving.client.http.service_traits import ClientTraits
 from cluster.serving.client.http.upload_window import UploadWindow
-from cluster.serving.deadline import GRACE_S
 from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, ModelInfo, Score
 
@@ -290,7 +289,7 @@ class HttpTransport:
             async with asyncio.timeout(send.timeout_s) as timeout:
                 if len(send.body) > CHUNK_BYTES:
                     options["headers"] = send.headers | {"Content-Length": str(len(send.body))}
-                    options["data"] = _iter_chunks(send, exchange, timeout)
+                    options["data"] = _iter_chunks(send.body, exchange, timeout)
                 response = await self._fetch(SCORE_ROUTE, None, **options)
             table = await self._fetch_route_table(SCORE_PATH, response)
         except aiohttp.InvalidURL as error:
@@ -393,14 +392,13 @@ class HttpTransport:
 
 
 async def _iter_chunks(
-    send: Send, exchange: Exchange, timeout: asyncio.Timeout
+    body: bytes, exchange: Exchange, timeout: asyncio.Timeout
 ) -> AsyncIterator[bytes]:
     """Yield a body, and restart `timeout` whenever the connection has taken a chunk."""
-    for start in range(0, len(send.body), CHUNK_BYTES):
-        yield send.body[start : start + CHUNK_BYTES]
-        seconds = min(send.timeout_s, exchange.left_s + GRACE_S)
+    for chunk in exchange.iter_chunks(body):
+        yield chunk
         with contextlib.suppress(RuntimeError):  # The request has ended.
-            timeout.reschedule(asyncio.get_running_loop().time() + seconds)
+            timeout.reschedule(asyncio.get_running_loop().time() + exchange.timeout_s)
 
 
 def _make_response_class(in_flight: set[asyncio.Transport]) -> type[aiohttp.ClientResponse]:

@@ -1,13 +1,14 @@
 """The upload window: when one HTTP client sends its bodies of one priority. Does no I/O.
 
-Bodies are sent in order, within two bounds:
+Bodies are sent in order. One that would only share a busy link waits, so that the first are scored
+while the others upload, and a deadline does not fail them all. There are two further bounds:
 
 - The *limit* is on the bytes that have had no response. An upload that was too slow halves it, and
   prompt responses raise it again.
 - After a 429, the *room* is the bytes that the service still has from this window. A further body
   waits for an earlier request to end, or goes as an occasional *trial*.
 
-Both start again when the window is empty. Invariant: neither keeps a body waiting for ever.
+Both start again when the window is empty. Invariant: no body waits for ever.
 """
 
 from __future__ import annotations
@@ -19,10 +20,16 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from cluster.serving.client.http.routes import CHUNK_BYTES
+
 MIN_BODY_BYTES = 16 * 2**10
 """A smaller body bypasses the window, until it has been too slow."""
 MAX_UNANSWERED_BYTES = 64 * 2**20
 """The first limit. By default, the service admits about this much text at once."""
+BUSY_LINK_BYTES = 8 * 2**20
+"""The link is busy while moving uploads have this much left to write."""
+MOVING_S = 2.0
+"""An upload is moving for this long after each write, so a dead connection blocks no other."""
 PROMPT_S = 15.0
 """A response within this time raises the limit by half of its request's body. Otherwise, one pause
 of a trainer's event loop could slow a client that is never idle for good."""
@@ -36,11 +43,18 @@ TRIAL_BYTES_PER_S = 128 * 2**10
 
 @dataclass(eq=False, slots=True)
 class Upload:
-    """The body of one request, through all attempts. `wake` says that it may be its turn."""
+    """The body of one request, through all attempts.
+
+    Attributes:
+        wake: Is called, from any thread, when it may be this body's turn.
+        n_unwritten: What is left to write of a body that is written in chunks.
+    """
 
     wake: Callable[[], object]
     n_bytes: int = 0
+    n_unwritten: int = 0
     sent_at: float = 0.0
+    written_at: float = 0.0
     was_slow: bool = False
 
 
@@ -93,9 +107,19 @@ class UploadWindow:
             self._unanswered.add(upload)
             self._in_flight.add(upload)
             self._most_unanswered = max(self._most_unanswered, _count_bytes(self._unanswered))
+            upload.n_unwritten = n_bytes if n_bytes > CHUNK_BYTES else 0
+            upload.written_at = time.monotonic()
             upload.sent_at = time.monotonic()
             self._wake_next()
             return True
+
+    def note_writing(self, upload: Upload, n_unwritten: int) -> None:
+        """Note that the connection has taken a chunk."""
+        upload.n_unwritten = n_unwritten
+        upload.written_at = time.monotonic()
+        if not n_unwritten:
+            with self._lock:
+                self._wake_next()
 
     def accept(self, upload: Upload) -> None:
         """Note that the service has read the body."""
@@ -142,7 +166,7 @@ class UploadWindow:
         """
         with self._lock:
             upload.was_slow = True
-            if upload not in self._in_order:
+            if upload not in self._in_order:  # It is small, and will now wait for its turn.
                 return True
             half = max(self._most_unanswered / 2, MIN_BODY_BYTES)
             if self._halved_at <= upload.sent_at and half < self.limit:
@@ -168,6 +192,10 @@ class UploadWindow:
                 self._forget()
 
     def _admit(self, n_bytes: int) -> bool:
+        since = time.monotonic() - MOVING_S
+        moving = (each for each in self._unanswered if each.written_at > since)
+        if sum(each.n_unwritten for each in moving) >= BUSY_LINK_BYTES:
+            return False
         n_unanswered = _count_bytes(self._unanswered)
         if n_unanswered and n_unanswered + n_bytes > self.limit:
             return False
