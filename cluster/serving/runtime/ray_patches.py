@@ -353,8 +353,8 @@ def get_unchecked_handle(deployment: str, app: str) -> Any:
     _resend_state_to_new_handles()
     allow_concurrent_configs()
     with optional_patch("get a handle without waiting for Serve's controller"):
-        return serve.get_deployment_handle(deployment, app, _check_exists=False)
-    return serve.get_deployment_handle(deployment, app)  # type: ignore[unreachable]
+        return _use_actor_calls(serve.get_deployment_handle(deployment, app, _check_exists=False))
+    return _use_actor_calls(serve.get_deployment_handle(deployment, app))  # type: ignore[unreachable]
 
 
 def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
@@ -369,6 +369,31 @@ def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
     if getattr(untyped, "is_initialized", True) is False:
         with optional_patch("route calls on the caller's event loop, which is faster,"):
             untyped._init(_run_router_in_separate_loop=False)
+    return _use_actor_calls(handle)
+
+
+def route_in_serve_thread(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
+    """Make `handle` route its calls in a Serve thread, so that any event loop can call it.
+
+    In throughput mode, Serve would bind it to the loop of its first call, which a cached handle
+    can outlive. A handle that has already been used keeps its loop.
+    """
+    # Remove when `_run_router_in_separate_loop` is a public option of a handle.
+    untyped: Any = handle
+    if getattr(untyped, "is_initialized", True) is False:
+        with optional_patch("call a handle from several event loops"):
+            untyped._init(_run_router_in_separate_loop=True)
+    return _use_actor_calls(handle)
+
+
+def _use_actor_calls(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
+    """Keep `handle` off gRPC, which throughput mode selects and which accepts only 4 MiB."""
+    # Remove when `_by_reference` is public, and can be set without starting the handle.
+    untyped: Any = handle
+    options = getattr(untyped, "handle_options", None)
+    if options is not None and getattr(options, "_by_reference", True) is False:
+        with optional_patch("send calls of over 4 MiB"):
+            untyped.handle_options = options.copy_and_update(_by_reference=True)
     return handle
 
 

@@ -449,6 +449,7 @@ async def call_each_replica(handle: Any, method: str, *args: Any) -> Sequence[An
     Raises:
         DeploymentUnavailableError: No replica is known.
     """
+    ray_patches.route_in_serve_thread(handle)
     if hasattr(type(handle), "broadcast"):
         response = handle.broadcast(method, *args)
         results: Sequence[Any] = await response._fetch_replica_results_async()

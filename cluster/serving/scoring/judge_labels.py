@@ -14,7 +14,7 @@ from ray.serve.exceptions import RayServeException
 from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError, RewardError
 from cluster.serving.names import REPLICA
-from cluster.serving.runtime.ray_patches import get_unchecked_handle
+from cluster.serving.runtime.ray_patches import get_unchecked_handle, route_in_serve_thread
 from cluster.types import Encoding
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -31,7 +31,7 @@ async def fetch_label_mass(
     app: str, encoding: Encoding, tokens: Sequence[str]
 ) -> tuple[float, int, float] | None:
     """Return a replica's `Engine.measure_label_mass`, or None if no replica can measure it."""
-    replicas: Any = get_unchecked_handle(REPLICA, app)
+    replicas: Any = route_in_serve_thread(get_unchecked_handle(REPLICA, app))
     response = replicas.label_mass.remote(encoding, tokens)
     try:
         async with asyncio.timeout(TIMEOUT_S):
