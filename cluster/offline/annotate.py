@@ -375,7 +375,7 @@ def _start_ray(address: str) -> None:
 
     if address != "local":
         with reporting_wait("joining Ray"):
-            join(address, quiet=True)
+            join(address, quiet=True, is_command=True)
         return
     with reporting_wait(STARTING_RAY):
         start(log_to_driver=False, logging_level=logging.ERROR)

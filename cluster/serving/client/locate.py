@@ -61,7 +61,7 @@ def find_service(
         require_supported_ray()
         from cluster.serving.runtime.ray_session import join, list_applications
 
-        join(address, app=name, quiet=True)
+        join(address, app=name, quiet=True, is_command=True)
     except NotReady as error:
         failure = error
     else:

@@ -179,7 +179,7 @@ def _join(
     """Connect to an existing cluster, in the environment in which the service is to run."""
     uses_all = any(shares_all_gpus(config.replica) for _, config in iter_reward_apps(schema))
     joined_with = None if uses_all else _get_first_runtime_env(schema)
-    join = partial(ray_session.join, address, logging_level=logging.WARNING)
+    join = partial(ray_session.join, address, is_command=True, logging_level=logging.WARNING)
     join(runtime_env=joined_with, to_deploy=True)
     with filter_log_lines(lambda _: False):
         if use_own_environment(schema):

@@ -180,7 +180,8 @@ def _join(address: str) -> None:
     if address == "auto" and os.environ.get("RAY_ADDRESS", "auto") in ("", "auto"):
         address = ray_session.find_started_cluster()
     # Ray adds the working directory to the `sys.path` of Serve's processes, whichever job's.
-    with chdir("/"):
+    # In a container, `uv run` can adopt this process, and Ray would then upload "/".
+    with chdir("/"), ray_patches.skip_uv_hook():
         ray_session.join(address, to_deploy=True, logging_level=logging.WARNING)
 
 

@@ -127,10 +127,28 @@ def patch_local_head(loopback: bool) -> Iterator[None]:
             # Remove when `ray.init` has an option for this.
             with optional_patch("leave out the autoscaler"):
                 stack.enter_context(patch.object(node.Node, "start_monitor", lambda _: None))
+            stack.enter_context(skip_uv_hook())
         was_running = ray.is_initialized()
         yield
     if not (is_applied or was_running) and ray.is_initialized():
         raise _make_patch_error(purpose, "Node.start_api_server was not called")
+
+
+@contextmanager
+def skip_uv_hook() -> Iterator[None]:
+    """Make `ray.init` in this block ignore a `uv run` above this process.
+
+    Ray would upload the current folder, and start each worker in a new environment. Its variable
+    for this is read at import, and would reach the trainers that this process starts.
+    """
+    # Remove when `ray.init` has an option for this.
+    with ExitStack() as stack:
+        with optional_patch("keep Ray from uploading the current folder under `uv run`"):
+            from ray._private import ray_constants
+
+            switch = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+            stack.enter_context(patch.object(ray_constants, switch, False))
+        yield
 
 
 @contextmanager

@@ -19,7 +19,7 @@ import shlex
 import socket
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -75,6 +75,7 @@ def join(
     quiet: bool = False,
     runtime_env: Mapping[str, Any] | None = None,
     to_deploy: bool = False,
+    is_command: bool = False,
     **options: Any,
 ) -> None:
     """Connect to the Ray cluster that runs a service, unless already connected.
@@ -85,6 +86,8 @@ def join(
         quiet: Hide worker output and Ray's log messages.
         runtime_env: Ray runtime environment for the actors that this process creates.
         to_deploy: Whether this process starts the service, which has other remedies than a caller.
+        is_command: Whether this process runs only this package's code on the cluster. A private
+            Ray has that code, so nothing is uploaded to one under `uv run`.
         **options: Further arguments for `ray.init`.
 
     Raises:
@@ -109,7 +112,9 @@ def join(
         if ray.is_initialized():  # Another thread has called `ray.init` itself.
             _check_same_cluster(address)
             return
-        _init_on_cluster(resolved, options)
+        has_packages = is_command and ray_patches.is_loopback_address(resolved)
+        with ray_patches.skip_uv_hook() if has_packages else nullcontext():
+            _init_on_cluster(resolved, options)
     if quiet:
         atexit.register(_leave_at_exit)  # A trainer may still need Ray in its own exit handlers.
         _hide_serve_messages()
@@ -201,7 +206,8 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
 
     Args:
         allow_remote: Listen on all interfaces, so that other machines can join. By default the
-            cluster listens on loopback only.
+            cluster listens on loopback only, and its workers use this process's Python even under
+            `uv run`.
         **options: Arguments for `ray.init`.
 
     Raises:
@@ -289,7 +295,7 @@ def require_app(app: str = APP) -> None:
 
 def join_service(app: str, address: str | None = None) -> None:
     """Connect a command to the cluster that serves `app`, or raise NotReady within seconds."""
-    join(address, app=app, quiet=True)
+    join(address, app=app, quiet=True, is_command=True)
     require_app(app)
 
 
