@@ -55,6 +55,7 @@ logger = logging.getLogger(__name__)
 
 MISSING_MODULE = re.compile("No module named '([^']+)'")
 FAILED_STATUSES = (ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.UNHEALTHY)
+NEWER_SECTIONS = ("controller_options", "tracing_config")
 INGRESS_READY_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.2
 CONFIRMATIONS = 10
@@ -192,7 +193,7 @@ def deploy(
         echo: Prints a message about such an upgrade.
 
     Raises:
-        ConfigError: The cluster's Python lacks a package that Serve needs.
+        ConfigError: The cluster's Python lacks a package, or Serve refuses `tracing_config`.
         NotReady: Serve is shutting down.
     """
     start = partial(
@@ -201,6 +202,7 @@ def deploy(
         http_options=schema.http_options.model_dump(),
         grpc_options=gRPCOptions(**schema.grpc_options.model_dump()),
         logging_config=schema.logging_config,
+        **_select_newer_sections(schema),
     )
     try:
         try:
@@ -215,9 +217,18 @@ def deploy(
     except (RayError, RayServeException) as error:
         if MISSING_MODULE.search(str(error)):
             raise ConfigError(_extract_reason(str(error))) from None
+        if "tracing_config" in start.keywords and "tracing" in str(error).lower():
+            cause = str(error).strip().rpartition("\n")[2]
+            raise ConfigError(f"Serve has refused `tracing_config`: {cause}") from None
         raise NotReady(
             f"Serve is shutting down; deploy again once it has stopped ({get_first_line(error)})"
         ) from None
+
+
+def _select_newer_sections(schema: ServeDeploySchema) -> dict[str, Any]:
+    """Return the sections for `serve.start` that older Rays lack, if the config sets them."""
+    sections = {name: getattr(schema, name, None) for name in NEWER_SECTIONS}
+    return {name: section for name, section in sections.items() if section is not None}
 
 
 def wait_until_running(
