@@ -28,6 +28,8 @@ QUIET = {
 }
 """Settings that reduce Ray's periodic reports, which use much of an idle service's CPU time, and
 that let Ray start on a busy machine."""
+THROUGHPUT = "RAY_SERVE_THROUGHPUT_OPTIMIZED"
+HAPROXY = "RAY_SERVE_ENABLE_HA_PROXY"
 programs = []
 """The current test's programs and those that still run, with their variables and start times."""
 
@@ -41,6 +43,8 @@ def offline_home(folder):
 def own_environment(folder):
     """Return a new user's environment, with its home and temporary folder in `folder`."""
     env = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")} | QUIET
+    if THROUGHPUT in os.environ:  # ops/test-switches runs the core tests in this mode.
+        env[THROUGHPUT] = os.environ[THROUGHPUT]
     (folder / "tmp").mkdir(exist_ok=True)
     return env | {"HOME": offline_home(folder), "TMPDIR": str(folder / "tmp"), "RAY_TMPDIR": "/tmp"}
 

@@ -101,7 +101,7 @@ def serve_until_signalled(
         warnings.filterwarnings("ignore", category=RayDeprecationWarning)  # These concern our code.
         owns_ray = address == "local"
         if owns_ray:
-            stack.enter_context(reserve_http_port(schema))
+            stack.enter_context(reserve_http_port(schema, echo))
             enable_proxy_errors()
             if metrics_port is not None:
                 check_metrics_port(metrics_port)
@@ -167,7 +167,7 @@ def serve_until_signalled(
 
 
 def _deploy_beside_others(schema: ServeDeploySchema, echo: Callable[[str], None]) -> None:
-    check_proxy_ports(schema)
+    check_proxy_ports(schema, echo)
     for line in list_replacements(schema):
         echo(line)
     deploy(schema, echo=echo)

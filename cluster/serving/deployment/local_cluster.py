@@ -6,10 +6,11 @@ Other Ray clusters on the machine are never joined or stopped.
 from __future__ import annotations
 
 import logging
+import os
 import random
 import socket
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from ray import serve
@@ -21,6 +22,7 @@ from cluster.serving.app import assemble
 from cluster.serving.client.actor import RewardClient
 from cluster.serving.client.connect import connect
 from cluster.serving.client.named_actors import find_actor
+from cluster.serving.deployment.ports import reserve_haproxy_ports
 from cluster.serving.deployment.rollout import check_rollout
 from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.names import APP, BATCHER, REPLICA
@@ -29,11 +31,14 @@ from cluster.serving.runtime.ray_private import list_app_details
 from cluster.serving.runtime.ray_session import leave, start
 from cluster.serving.runtime.ray_watch import raising_on_death
 from cluster.serving.runtime.resources import check_deployment_fit, count_offered
+from cluster.serving.runtime.serve_switches import fitting_switches
 from cluster.serving.runtime.versions import check_packages
 from cluster.serving.runtime.waiting import STARTING_RAY, STARTING_SERVE, reporting_wait
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
+
+HOST = "127.0.0.1"
 
 
 @contextmanager
@@ -107,18 +112,19 @@ def local_ray(
     check_packages()
     level = logging.INFO if verbose else logging.ERROR
     enable_proxy_errors()
-    with reporting_wait(STARTING_RAY):
-        start(log_to_driver=verbose, logging_level=level, **options)
-    try:
+    with ExitStack() as stack:
+        if http_port is not None:
+            stack.enter_context(reserve_haproxy_ports(HOST, http_port, os.environ))
+        with reporting_wait(STARTING_RAY), fitting_switches(os.environ, http_port is not None):
+            start(log_to_driver=verbose, logging_level=level, **options)
+        stack.callback(leave)
         with _set_serve_log_level(level), raising_on_death():
             with reporting_wait(STARTING_SERVE):
                 if http_port is None:
-                    serve.start(proxy_location="Disabled")
+                    serve.start(proxy_location="Disabled", http_options={"host": HOST})
                 else:
-                    serve.start(http_options={"host": "127.0.0.1", "port": http_port})
+                    serve.start(http_options={"host": HOST, "port": http_port})
             yield
-    finally:
-        leave()
 
 
 def free_port() -> int:

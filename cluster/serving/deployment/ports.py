@@ -3,81 +3,181 @@
 from __future__ import annotations
 
 import errno
+import logging
+import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
 
 import ray
 from ray.exceptions import RayError
 from ray.serve.schema import ServeDeploySchema
 
 from cluster.errors import ConfigError
-from cluster.serving.runtime.placement import HEAD_RESOURCE, list_nodes, submit_to_node
+from cluster.serving.deployment.haproxy import (
+    ALL_INTERFACES,
+    find_haproxy_ports,
+    get_serve_variables,
+    make_port_error,
+)
+from cluster.serving.runtime.placement import HEAD_RESOURCE, Node, list_nodes, submit_to_node
 from cluster.serving.runtime.ray_private import find_serve_controller_id
+from cluster.serving.runtime.serve_switches import HAPROXY, is_on
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
 
 PROBE_TIMEOUT_S = 60.0
+IN_USE = "Address already in use"
 PORT_REMEDY = (
     "stop the program that uses this port, or choose another port with --port or http_options.port"
 )
 
 
 @contextmanager
-def reserve_http_port(schema: ServeDeploySchema) -> Iterator[None]:
-    """Reserve the config's HTTP port while the block runs.
+def reserve_http_port(
+    schema: ServeDeploySchema, echo: Callable[[str], None] = logger.warning
+) -> Iterator[None]:
+    """Reserve the config's HTTP port while the block runs, and those of HAProxy if it is on.
 
     Serve's proxies bind with SO_REUSEPORT, so a second service on the same port would silently
     receive half of the requests.
 
     Raises:
-        ConfigError: The port is in use.
+        ConfigError: A port is in use.
     """
     if schema.proxy_location == "Disabled":
         yield
         return
     host = schema.http_options.host
     port = schema.http_options.port
+    variables = get_serve_variables(schema)
+    if is_on(HAPROXY, variables):
+        with reserve_haproxy_ports(host, port, variables, echo):
+            yield
+        return
+    with _bind_http_port(host, port):
+        _claim_port(host, port).close()  # Another service may still use this port on another host.
+        yield
+
+
+@contextmanager
+def reserve_haproxy_ports(
+    host: str, port: int, variables: Mapping[str, str], echo: Callable[[str], None] = logger.warning
+) -> Iterator[None]:
+    """If `variables` turn HAProxy on, keep other services off its ports, and say what it opens.
+
+    Raises:
+        ConfigError: A port is in use.
+    """
+    ports = find_haproxy_ports(host, variables)
+    if ports is None:
+        yield
+        return
+    with _bind_haproxy_port(host, ports.fallback), _claim_port(host, port):
+        _bind_http_port(host, port).close()  # HAProxy shares no port.
+        for number in (ports.metrics, ports.stats):
+            _bind_haproxy_port(ALL_INTERFACES, number).close()
+        echo(ports.describe())
+        yield
+
+
+def _bind_http_port(host: str, port: int) -> socket.socket:
     try:
-        held = bind_free_port(host, port)
+        return bind_free_port(host, port)
     except OSError as error:
         raise ConfigError(
             f"cannot listen on {host}:{port} ({error.strerror}); {PORT_REMEDY}"
         ) from None
-    with held:
-        yield
 
 
-def check_proxy_ports(schema: ServeDeploySchema) -> None:
-    """Raise ConfigError if a new Serve on the connected cluster would share its HTTP port."""
+def _bind_haproxy_port(host: str, port: int) -> socket.socket:
+    try:
+        return bind_free_port(host, port)
+    except OSError as error:
+        raise make_port_error(port, "this machine", error.strerror) from None
+
+
+def _claim_port(host: str, port: int) -> socket.socket:
+    """Hold a name that stands for `port`, which is itself free while HAProxy starts or restarts.
+
+    Like the port, a name in Linux's abstract namespace is shared by all users and ends with its
+    process.
+    """
+    claim = socket.socket(socket.AF_UNIX)
+    try:
+        claim.bind(f"\0reward-cluster-port-{port}")
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:  # Other systems have no such names, and no HAProxy.
+            claim.close()
+            raise ConfigError(
+                f"cannot listen on {host}:{port} (another service has reserved it); {PORT_REMEDY}"
+            ) from None
+    return claim
+
+
+def check_proxy_ports(
+    schema: ServeDeploySchema, echo: Callable[[str], None] = logger.warning
+) -> None:
+    """Raise ConfigError if a new Serve on the connected cluster would share one of its ports."""
     if schema.proxy_location == "Disabled" or find_serve_controller_id() is not None:
         return
     host = schema.http_options.host
     port = schema.http_options.port
+    heads = [node for node in list_nodes() if HEAD_RESOURCE in node["Resources"]]
+    nodes = list_nodes() if schema.proxy_location == "EveryNode" else heads
+    if taken := _find_taken_port(nodes, [(host, port)]):
+        machine, _ = taken
+        raise ConfigError(f"cannot listen on {host}:{port} of {machine} ({IN_USE}); {PORT_REMEDY}")
+    ports = find_haproxy_ports(host, get_serve_variables(schema, _fetch_serve_variables(heads)))
+    if ports is None:
+        return
+    public = [(ALL_INTERFACES, ports.metrics), (ALL_INTERFACES, ports.stats)]
+    if taken := _find_taken_port(nodes, [(host, ports.fallback), *public]):
+        machine, number = taken
+        raise make_port_error(number, machine, IN_USE)
+    echo(ports.describe())
 
-    def is_in_use() -> bool:  # Nested, so that it is pickled by value.
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        try:
-            with socket.socket(family) as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                probe.bind((host, port))
-        except OSError as error:
-            return error.errno == errno.EADDRINUSE
-        return False
 
-    probes = {
-        submit_to_node(node["NodeID"], is_in_use): node["NodeManagerHostname"]
-        for node in list_nodes()
-        if schema.proxy_location == "EveryNode" or HEAD_RESOURCE in node["Resources"]
+def _fetch_serve_variables(heads: Sequence[Node]) -> dict[str, str]:
+    def read() -> dict[str, str]:  # Nested, so that it is pickled by value.
+        return {name: value for name, value in os.environ.items() if name.startswith("RAY_SERVE_")}
+
+    return next((variables for _, variables in _call_on_nodes(heads, read)), {})
+
+
+def _find_taken_port(
+    nodes: Sequence[Node], addresses: Sequence[tuple[str, int]]
+) -> tuple[str, int] | None:
+    """Return the name of a node on which one of `addresses` is in use, and that port."""
+
+    def find() -> int | None:  # Nested, so that it is pickled by value.
+        for host, port in addresses:
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            try:
+                with socket.socket(family) as probe:
+                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                    probe.bind((host, port))
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    return port
+        return None
+
+    return next(((name, port) for name, port in _call_on_nodes(nodes, find) if port), None)
+
+
+def _call_on_nodes(nodes: Sequence[Node], function: Callable[[], T]) -> Iterator[tuple[str, T]]:
+    """Yield the name and the result of each node that responds."""
+    names = {
+        submit_to_node(each["NodeID"], function): each["NodeManagerHostname"] for each in nodes
     }
-    ready, late = ray.wait(list(probes), num_returns=len(probes), timeout=PROBE_TIMEOUT_S)
+    ready, late = ray.wait(list(names), num_returns=len(names), timeout=PROBE_TIMEOUT_S)
     for ref in late:
         ray.cancel(ref)
     for ref in ready:
         with suppress(RayError):  # The deployment reports what is wrong with the cluster.
-            if ray.get(ref):
-                raise ConfigError(
-                    f"cannot listen on {host}:{port} of {probes[ref]} (Address already in use); "
-                    f"{PORT_REMEDY}"
-                )
+            yield names[ref], ray.get(ref)
 
 
 def check_metrics_port(metrics_port: int) -> None:
@@ -104,12 +204,21 @@ def bind_free_port(host: str, port: int) -> socket.socket:
     held = socket.socket(family)
     try:
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # Serve's proxies set it too.
-        # SO_REUSEADDR ignores a stopped server's connections in TIME_WAIT. It is cleared after
-        # binding, because two sockets that have it and are not listening can share a port.
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind(address)
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        _bind_exclusively(held, address)
     except OSError:
         held.close()
         raise
     return held
+
+
+def _bind_exclusively(held: socket.socket, address: Any) -> None:
+    """Bind so that a later probe fails, although it has SO_REUSEADDR.
+
+    If a port's first socket has that option, Linux admits others that have it until one listens.
+    """
+    try:
+        held.bind(address)
+    except OSError:  # The option ignores a stopped server's connections in TIME_WAIT.
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        held.bind(address)
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)

@@ -20,10 +20,12 @@ from cluster.serving.deployment.deploy import (
     wait_until_running,
 )
 from cluster.serving.deployment.footprints import list_footprints
+from cluster.serving.deployment.haproxy import get_serve_variables
 from cluster.serving.deployment.serve_config import fix_replica_count, get_block, iter_reward_apps
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.replica.gpu_nodes import GPUS_PER_BATCHER, GpuNodes, list_visible_gpus
 from cluster.serving.runtime import ray_private, ray_session
+from cluster.serving.runtime.serve_switches import fitting_switches
 from cluster.serving.runtime.waiting import STARTING_SERVE, reporting_wait
 from cluster.serving.status.start_report import describe_replicas
 
@@ -38,7 +40,9 @@ def start_private_ray(schema: ServeDeploySchema, is_for_job: bool = False, **opt
     visible = list_visible_gpus() if shares_all else None
     if visible:
         options["num_gpus"] = len(visible)  # Ray counts cards, and so too few MIG instances.
-    return ray_session.start(logging_level=logging.WARNING, **options)
+    has_proxy = schema.proxy_location != "Disabled"
+    with fitting_switches(get_serve_variables(schema), has_proxy):
+        return ray_session.start(logging_level=logging.WARNING, **options)
 
 
 def start_service(

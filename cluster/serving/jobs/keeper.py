@@ -29,6 +29,7 @@ from cluster.serving.runtime.placement import place_deployment
 from cluster.serving.runtime.ray_jobs import get_current_job_id, list_finished_jobs
 from cluster.serving.runtime.ray_session import get_first_line, guard_serve_call
 from cluster.serving.runtime.serve_of_jobs import LEAVE_TIMEOUT_S, OWN_SERVE_KEY, is_serve_of_jobs
+from cluster.serving.runtime.serve_switches import NO_PROXY_VARIABLES
 
 logger = logging.getLogger(__name__)
 
@@ -126,9 +127,10 @@ def admitted(job: JobEntry, python: Mapping[str, Any], deadline: float) -> Itera
     """
     options = {"name": KEEPER, "namespace": NAMESPACE, "lifetime": "detached", "num_cpus": 0}
     options |= {"get_if_exists": True, "max_restarts": -1, "max_concurrency": 100}
+    options |= {"runtime_env": {**python, "env_vars": NO_PROXY_VARIABLES}}
     factory: Any = ray.remote(Keeper)
     for n_deaths in range(MAX_DEATHS + 1):
-        keeper = factory.options(**options, **place_deployment(), runtime_env=dict(python)).remote()
+        keeper = factory.options(**options, **place_deployment()).remote()
         try:
             admission = keeper.admit.remote(get_current_job_id(), job.to_json())
             ray.get(admission, timeout=max(deadline - time.monotonic(), POLL_INTERVAL_S))

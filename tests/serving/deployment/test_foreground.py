@@ -384,6 +384,16 @@ def test_a_port_in_use_is_rejected_but_one_in_time_wait_is_not(as_a_proxy):
                 pass  # a second service, while the first still starts
 
 
+def test_a_port_is_reserved_before_any_proxy_has_listened_on_it():
+    schema = ServeDeploySchema(applications=[], http_options={"host": HOST, "port": free_port()})
+    with (
+        reserve_http_port(schema),
+        pytest.raises(ConfigError, match="cannot listen on"),
+        reserve_http_port(schema),
+    ):
+        pass
+
+
 def test_a_proxy_that_dies_at_startup_is_retried_unless_serve_is_gone(monkeypatch):
     monkeypatch.setattr(serve, "start", Mock(side_effect=[ActorDiedError, None, ActorDiedError]))
     monkeypatch.setattr(ray_private, "find_serve_controller_id", Mock(side_effect=["alive", None]))
