@@ -25,6 +25,8 @@ DEFAULTS = (
     ((THROUGHPUT, GRPC, PROXY_GRPC), "RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH", str(2**31 - 1)),
     # Each stop would wait 30 s for a cloud's load balancer.
     ((THROUGHPUT, DIRECT_INGRESS, HAPROXY), "RAY_SERVE_DIRECT_INGRESS_MIN_DRAINING_PERIOD_S", "2"),
+    # After two checks of over 5 s, HAProxy would send a busy Ingress's step to the Python proxy.
+    ((HAPROXY,), "RAY_SERVE_HAPROXY_HEALTH_CHECK_FALL", "20"),
     # The terminal and the service's log get warnings and loading progress from this stream.
     ((THROUGHPUT,), "RAY_SERVE_LOG_TO_STDERR", "1"),
 )
