@@ -13,6 +13,7 @@ from support.serve_command import run
 ROOT = Path(__file__).resolve().parents[1]
 SCRIPTS = (
     "test-llama",
+    "test-switches",
     "test-slurm",
     "test-machines",
     "test-user",
@@ -40,6 +41,7 @@ RELEASE = {
         "upgrade",
         "futures",
         "judge",
+        "switches",
         "slurm",
         "machines",
         "user",
