@@ -7,6 +7,8 @@ makes each call a group. The paths:
     async       `AsyncHttpClient`
     hook        a trainer's async hook, over HTTP
     post        plain posts over 1,024 connections, without retries
+    python      the same through the Python proxy that Serve keeps if RAY_SERVE_ENABLE_HA_PROXY=1,
+                in which case the other paths over HTTP use HAProxy
 
 The exit status is 1 if a reward is missing, or differs from that of the one call.
 """
@@ -36,6 +38,7 @@ from cluster import AsyncHttpClient, connect, rewards_of
 from cluster.integrations.service import hook_service
 
 N_TOKENS = 500
+PYTHON_PROXY_URL = "http://127.0.0.1:8500"
 SIZES = "1", "1d", "2", "8"
 WAYS = [
     *(f"{path}:{size}" for path in ("ray", "http", "async") for size in SIZES),
@@ -51,13 +54,15 @@ def read_cpu_seconds() -> Counter[str]:
         with suppress(psutil.Error):
             actor = re.match(r"ray::(?:\w+:)*(\w+)", " ".join(process.cmdline()))
             times = process.cpu_times()
-            seconds[actor[1] if actor else "Ray"] += times.user + times.system
+            other = "HAProxy" if "haproxy" in process.name() else "Ray"
+            seconds[actor[1] if actor else other] += times.user + times.system
     return seconds
 
 
 async def send_step(way: str, chats: list[Any], url: str, actors: dict[str, Any]) -> list[Any]:
     """Return the reward or the error of each chat."""
     path, shape = way.split(":")
+    post_url = f"{PYTHON_PROXY_URL if path == 'python' else url}/v1/score"
     size = int(shape.rstrip("dg"))
     calls = [chats[start : start + size] for start in range(0, len(chats), size)]
 
@@ -66,9 +71,9 @@ async def send_step(way: str, chats: list[Any], url: str, actors: dict[str, Any]
             "deadline_s": 600 if "d" in shape else None,
             "groups": [0] * len(call) if "g" in shape else None,
         }
-        if path == "post":
+        if path in ("post", "python"):
             body = {"conversations": [{"messages": chat} for chat in call]}
-            async with session.post(f"{url}/v1/score", json=body, raise_for_status=True) as reply:
+            async with session.post(post_url, json=body, raise_for_status=True) as reply:
                 answer = await reply.json()
             return [entry["reward"] for entry in answer["results"]]
         return rewards_of(await scorers[path](call, **options))
@@ -119,6 +124,9 @@ def main(folder: Path) -> bool:
     parser.add_argument("--backlog", type=int, default=0, help="futures for a sleeping service")
     parser.add_argument("--backlog-path", choices=["ray", "http"], default="ray")
     args = parser.parse_args()
+    has_haproxy = os.environ.get("RAY_SERVE_ENABLE_HA_PROXY") == "1"
+    if not has_haproxy and any(way.startswith("python:") for way in args.ways):
+        parser.error("the path `python` needs RAY_SERVE_ENABLE_HA_PROXY=1; use `post` without it")
     tokenizer = save_model(args.vocabulary, folder)
     n_chats = max(args.samples, args.backlog)
     rollouts = make_step(tokenizer, read_sentences(args.llmbar), n_chats, N_TOKENS, seed=0)
@@ -137,7 +145,8 @@ def main(folder: Path) -> bool:
             step_s = step_s or seconds
             pairs = zip(results, expected, strict=True)
             wrong = [got for got, right in pairs if got != right or isinstance(got, Exception)]
-            busiest = (read_cpu_seconds() - cpu_before).most_common(6)
+            cpu_used = read_cpu_seconds() - cpu_before
+            busiest = [("all", cpu_used.total()), *cpu_used.most_common(6)]
             cpu = ", ".join(f"{name} {used:.1f}" for name, used in busiest)
             print(f"{way:9} {seconds:5.1f} s {seconds / step_s:5.2f}x  CPU s: {cpu}", flush=True)
             if wrong:
