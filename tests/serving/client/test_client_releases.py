@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 from support.releases import RELEASES
-from support.serve_command import python
+from support.serve_command import THROUGHPUT, python
 from support.serving import expected, get, until
 
 import cluster
@@ -74,6 +74,8 @@ def run_in_release(request, ray_cluster, plain_app, releases, tmp_path, monkeypa
     env["PYTHONPATH"] = os.pathsep.join([str(package), str(ROOT / "tests/support/forking")])
     if release == "current":
         env["FORK_SERVERS"] = ""  # The server's imports could hide one that the package lacks.
+    else:
+        env.pop(THROUGHPUT, None)  # Up to 0.10.0, `status` fails if its own process has the switch.
     script = tmp_path / "released_trainer.py"  # The fork server runs a program of this name.
 
     def run(program, argument):
