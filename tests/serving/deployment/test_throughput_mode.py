@@ -60,8 +60,8 @@ def write_config(folder, port):
     """Write a config with the model `tiny`, and the application `simulated` without a model."""
     changes = {
         "http_options.port": port,
-        "controller_options.runtime_env.env_vars.MARK": "set",
-        "tracing_config.sampling_ratio": 0.25,
+        "controller_options": {"runtime_env": {"env_vars": {"MARK": "set"}}},
+        "tracing_config": {"sampling_ratio": 0.25},
     }
     file = config_file(folder, changes)
     config = yaml.safe_load(file.read_text())
