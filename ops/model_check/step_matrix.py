@@ -25,7 +25,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +37,10 @@ from step_workload import make_step, read_sentences, save_model, simulated_servi
 from cluster import AsyncHttpClient, connect, rewards_of
 from cluster.integrations.service import hook_service
 
-N_TOKENS = 500
+sys.path.insert(0, str(Path(__file__).parents[2] / "tests"))
+
+from support.link import limited_link
+
 PYTHON_PROXY_URL = "http://127.0.0.1:8500"
 SIZES = "1", "1d", "2", "8"
 WAYS = [
@@ -121,6 +124,8 @@ def main(folder: Path) -> bool:
     parser.add_argument("llmbar", type=Path, help="a folder with LLMBar's JSON files")
     parser.add_argument("--ways", nargs="*", default=WAYS)
     parser.add_argument("--samples", type=int, default=8192)
+    parser.add_argument("--tokens", type=int, default=500, help="of each sample")
+    parser.add_argument("--mbit", type=float, help="Mbit/s of a relay that carries the uploads")
     parser.add_argument("--backlog", type=int, default=0, help="futures for a sleeping service")
     parser.add_argument("--backlog-path", choices=["ray", "http"], default="ray")
     args = parser.parse_args()
@@ -129,11 +134,13 @@ def main(folder: Path) -> bool:
         parser.error("the path `python` needs RAY_SERVE_ENABLE_HA_PROXY=1; use `post` without it")
     tokenizer = save_model(args.vocabulary, folder)
     n_chats = max(args.samples, args.backlog)
-    rollouts = make_step(tokenizer, read_sentences(args.llmbar), n_chats, N_TOKENS, seed=0)
+    rollouts = make_step(tokenizer, read_sentences(args.llmbar), n_chats, args.tokens, seed=0)
     chats = [rollout.chat for rollout in rollouts]
     expected = step_s = None
     is_right = True
-    with simulated_service(folder) as url:
+    with simulated_service(folder) as url, ExitStack() as stack:
+        if args.mbit:
+            url = stack.enter_context(limited_link(url, args.mbit * 10**6 / 8)).url
         actors = {"ray": connect(), "http": connect(url=url)}
         ray.get([actor.score.remote(chats[:256]) for actor in actors.values()])
         for way in [f"ray:{args.samples}", *args.ways]:
