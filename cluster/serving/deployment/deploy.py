@@ -217,8 +217,8 @@ def deploy(
     except (RayError, RayServeException) as error:
         if MISSING_MODULE.search(str(error)):
             raise ConfigError(_extract_reason(str(error))) from None
-        if "tracing_config" in start.keywords and "tracing" in str(error).lower():
-            cause = str(error).strip().rpartition("\n")[2]
+        cause = str(error).strip().rpartition("\n")[2]
+        if "tracing_config" in start.keywords and "tracing" in cause.lower():
             raise ConfigError(f"Serve has refused `tracing_config`: {cause}") from None
         raise NotReady(
             f"Serve is shutting down; deploy again once it has stopped ({get_first_line(error)})"

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from ray.serve.schema import ServeDeploySchema
 
 from cluster.errors import ConfigError
-from cluster.serving.runtime.serve_switches import HAPROXY, is_on
+from cluster.serving.runtime.serve_switches import HAPROXY, NO_PROXY_VARIABLES, is_on
 
 ALL_INTERFACES = "0.0.0.0"
 REACHABLE_HOSTS = ("127.0.0.1", "localhost", ALL_INTERFACES, "::")
@@ -44,9 +44,20 @@ def get_serve_variables(
     schema: ServeDeploySchema, of_node: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
     """Return the environment of a new Serve controller, given that of its node."""
+    return {**of_node, **_get_controller_variables(schema)}
+
+
+def drop_proxy_switches(schema: ServeDeploySchema) -> None:
+    """Remove the variables with which `controller_options` would start a proxy that is disabled."""
+    for name in NO_PROXY_VARIABLES:
+        _get_controller_variables(schema).pop(name, None)
+
+
+def _get_controller_variables(schema: ServeDeploySchema) -> dict[str, str]:
     options = getattr(schema, "controller_options", None)  # Older Rays lack it.
     runtime_env = getattr(options, "runtime_env", None) or {}
-    return {**of_node, **runtime_env.get("env_vars", {})}
+    variables: dict[str, str] = runtime_env.get("env_vars", {})
+    return variables
 
 
 def find_haproxy_ports(host: str, variables: Mapping[str, str]) -> HaproxyPorts | None:
@@ -72,6 +83,7 @@ def find_haproxy_ports(host: str, variables: Mapping[str, str]) -> HaproxyPorts 
 def make_port_error(port: int, machine: str, cause: str | None) -> ConfigError:
     """Return the error for one of `HaproxyPorts` that is taken."""
     return ConfigError(
-        f"Ray's HAProxy needs port {port} of {machine} ({cause}). Its ports are fixed, so only one "
-        f"service on a machine can use it; stop the program that has this port, or unset {HAPROXY}"
+        f"Ray's HAProxy needs port {port} of {machine} ({cause}). With Ray's default ports, only "
+        "one service on a machine can use it; stop the program that has this port, or unset "
+        f"{HAPROXY}"
     )

@@ -23,7 +23,7 @@ from cluster.serving.deployment.haproxy import (
 )
 from cluster.serving.runtime.placement import HEAD_RESOURCE, Node, list_nodes, submit_to_node
 from cluster.serving.runtime.ray_private import find_serve_controller_id
-from cluster.serving.runtime.serve_switches import HAPROXY, is_on
+from cluster.serving.runtime.serve_switches import HAPROXY, forces_proxy, is_on
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -57,8 +57,11 @@ def reserve_http_port(
         with reserve_haproxy_ports(host, port, variables, echo):
             yield
         return
-    with _bind_http_port(host, port):
-        _claim_port(host, port).close()  # Another service may still use this port on another host.
+    # The claim shows that no HAProxy is about to take the port, and makes starts take turns. It is
+    # not kept, because another service may use this port on another host.
+    with _claim_port(host, port):
+        held = _bind_http_port(host, port)
+    with held:
         yield
 
 
@@ -121,20 +124,30 @@ def check_proxy_ports(
     schema: ServeDeploySchema, echo: Callable[[str], None] = logger.warning
 ) -> None:
     """Raise ConfigError if a new Serve on the connected cluster would share one of its ports."""
-    if schema.proxy_location == "Disabled" or find_serve_controller_id() is not None:
+    if find_serve_controller_id() is not None:
         return
     host = schema.http_options.host
     port = schema.http_options.port
     heads = [node for node in list_nodes() if HEAD_RESOURCE in node["Resources"]]
+    variables = get_serve_variables(schema, _fetch_serve_variables(heads))
+    is_disabled = schema.proxy_location == "Disabled"
+    if is_disabled and not forces_proxy(variables):
+        return
     nodes = list_nodes() if schema.proxy_location == "EveryNode" else heads
     if taken := _find_taken_port(nodes, [(host, port)]):
         machine, _ = taken
         raise ConfigError(f"cannot listen on {host}:{port} of {machine} ({IN_USE}); {PORT_REMEDY}")
-    ports = find_haproxy_ports(host, get_serve_variables(schema, _fetch_serve_variables(heads)))
+    if is_disabled:
+        echo(
+            f"WARNING: this cluster has Serve's direct ingress on, so its head listens on {host}:"
+            f"{port} although `proxy_location` is Disabled."
+        )
+    ports = find_haproxy_ports(host, variables)
     if ports is None:
         return
     public = [(ALL_INTERFACES, ports.metrics), (ALL_INTERFACES, ports.stats)]
-    if taken := _find_taken_port(nodes, [(host, ports.fallback), *public]):
+    taken = _find_taken_port(heads, [(host, ports.fallback)]) or _find_taken_port(nodes, public)
+    if taken:
         machine, number = taken
         raise make_port_error(number, machine, IN_USE)
     echo(ports.describe())
@@ -212,9 +225,10 @@ def bind_free_port(host: str, port: int) -> socket.socket:
 
 
 def _bind_exclusively(held: socket.socket, address: Any) -> None:
-    """Bind so that a later probe fails, although it has SO_REUSEADDR.
+    """Bind `held` so that another process's probe of the port fails.
 
-    If a port's first socket has that option, Linux admits others that have it until one listens.
+    Linux lets sockets with SO_REUSEADDR share a port on which nobody listens yet. A probe has that
+    option, so `held` must not keep it.
     """
     try:
         held.bind(address)

@@ -20,7 +20,7 @@ from cluster.serving.deployment.deploy import (
     wait_until_running,
 )
 from cluster.serving.deployment.footprints import list_footprints
-from cluster.serving.deployment.haproxy import get_serve_variables
+from cluster.serving.deployment.haproxy import drop_proxy_switches, get_serve_variables
 from cluster.serving.deployment.serve_config import fix_replica_count, get_block, iter_reward_apps
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.replica.gpu_nodes import GPUS_PER_BATCHER, GpuNodes, list_visible_gpus
@@ -41,6 +41,8 @@ def start_private_ray(schema: ServeDeploySchema, is_for_job: bool = False, **opt
     if visible:
         options["num_gpus"] = len(visible)  # Ray counts cards, and so too few MIG instances.
     has_proxy = schema.proxy_location != "Disabled"
+    if not has_proxy:
+        drop_proxy_switches(schema)
     with fitting_switches(get_serve_variables(schema), has_proxy):
         return ray_session.start(logging_level=logging.WARNING, **options)
 

@@ -67,6 +67,13 @@ JOIN_VARIABLES = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH", VERS
 _joining = ForkSafeLock()
 _private_sessions: set[str | None] = set()
 
+UV_VARIABLE = "UV_RUN_RECURSION_DEPTH"
+"""`uv run` sets this for its command."""
+UV_ADVICE = (
+    "under `uv run`, a Ray that other machines can join uploads the current folder, which "
+    "RAY_ENABLE_UV_RUN_RUNTIME_ENV=0 prevents"
+)
+
 
 def join(
     address: str | None = None,
@@ -229,10 +236,11 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
         ray.shutdown()
         if isinstance(error, ConfigError):
             raise
+        advice = f"; {UV_ADVICE}" if allow_remote and UV_VARIABLE in os.environ else ""
         raise NotReady(
             f"Ray failed to start on this machine: {get_first_line(error).rstrip('.')}. Its logs "
             f"are in {temp_dir}/ray/session_latest/logs; set "
-            "RAY_TMPDIR to use another directory"
+            f"RAY_TMPDIR to use another directory{advice}"
         ) from None
     if not allow_remote:
         _private_sessions.add(ray_private.get_session_dir())

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from cluster.serving.runtime.ray_variables import only_for_own_ray
 
@@ -18,24 +19,43 @@ GRPC = "RAY_SERVE_USE_GRPC_BY_DEFAULT"
 PROXY_GRPC = "RAY_SERVE_PROXY_USE_GRPC"
 
 NO_PROXY_VARIABLES = {HAPROXY: "0", DIRECT_INGRESS: "0"}
-"""With direct ingress, which throughput mode turns on, Serve starts a proxy that is `Disabled`.
-With HAProxy, its default host is every interface, for which an Ingress requires keys."""
+"""These keep Serve from listening if `proxy_location` is `Disabled`. Otherwise, direct ingress
+starts a proxy anyway, and HAProxy changes the default host to every interface."""
+
+
+class Default(NamedTuple):
+    """A variable that any of `switches` calls for, unless the user has set it."""
+
+    switches: tuple[str, ...]
+    name: str
+    value: str
+
+
 DEFAULTS = (
     # Serve's proxy would fail a response of over 4 MiB.
-    ((THROUGHPUT, GRPC, PROXY_GRPC), "RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH", str(2**31 - 1)),
+    Default(
+        (THROUGHPUT, GRPC, PROXY_GRPC), "RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH", str(2**31 - 1)
+    ),
     # Each stop would wait 30 s for a cloud's load balancer.
-    ((THROUGHPUT, DIRECT_INGRESS, HAPROXY), "RAY_SERVE_DIRECT_INGRESS_MIN_DRAINING_PERIOD_S", "2"),
+    Default(
+        (THROUGHPUT, DIRECT_INGRESS, HAPROXY), "RAY_SERVE_DIRECT_INGRESS_MIN_DRAINING_PERIOD_S", "2"
+    ),
     # After two checks of over 5 s, HAProxy would send a busy Ingress's step to the Python proxy.
-    ((HAPROXY,), "RAY_SERVE_HAPROXY_HEALTH_CHECK_FALL", "20"),
+    Default((HAPROXY,), "RAY_SERVE_HAPROXY_HEALTH_CHECK_FALL", "20"),
     # The terminal and the service's log get warnings and loading progress from this stream.
-    ((THROUGHPUT,), "RAY_SERVE_LOG_TO_STDERR", "1"),
+    Default((THROUGHPUT,), "RAY_SERVE_LOG_TO_STDERR", "1"),
 )
-"""The switches that call for a variable, its name, and its value unless the user has set one."""
 
 
 def is_on(switch: str, variables: Mapping[str, str]) -> bool:
     """Return whether Serve takes `switch` to be on."""
     return variables.get(switch) == "1"
+
+
+def forces_proxy(variables: Mapping[str, str]) -> bool:
+    """Return whether Serve starts a proxy on the head even if `proxy_location` is `Disabled`."""
+    has_direct_ingress = variables.get(DIRECT_INGRESS, variables.get(THROUGHPUT)) == "1"
+    return has_direct_ingress and not is_on(HAPROXY, variables)
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """Two services never share a port if one of them uses Ray's HAProxy. Nothing here starts it."""
 
+import os
 import socket
 
 import pytest
@@ -7,8 +8,11 @@ from ray.serve.schema import ServeDeploySchema
 from support.serve_command import HAPROXY
 
 from cluster.errors import ConfigError
+from cluster.serving.deployment.haproxy import get_serve_variables
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.deployment.ports import reserve_http_port
+from cluster.serving.deployment.startup import start_private_ray
+from cluster.serving.runtime import ray_session
 
 HOST = "127.0.0.1"
 PORT_VARIABLES = (
@@ -79,3 +83,17 @@ def test_the_config_can_turn_haproxy_on(monkeypatch):
 def test_a_host_at_which_haproxy_would_not_find_the_ingress_is_refused():
     with pytest.raises(ConfigError, match="set the HTTP host"), reserve(free_port(), "127.0.0.2"):
         pass
+
+
+@pytest.mark.parametrize("switch", [HAPROXY, "RAY_SERVE_ENABLE_DIRECT_INGRESS"])
+def test_the_config_cannot_turn_a_disabled_proxy_on(monkeypatch, switch):
+    monkeypatch.setattr(ray_session, "start", lambda **_: dict(os.environ))
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    options = {"runtime_env": {"env_vars": {switch: "1"}}}
+    schema = ServeDeploySchema(
+        applications=[], proxy_location="Disabled", controller_options=options
+    )
+
+    of_node = start_private_ray(schema)
+
+    assert get_serve_variables(schema, of_node)[switch] == "0"
