@@ -23,6 +23,7 @@ from typing import Annotated, Any, TypeVar
 
 from annotated_types import Ge, Gt, Interval, MinLen
 
+from cluster.config.given import TracksOmitted, is_given
 from cluster.credentials import redact
 from cluster.errors import ConfigError
 
@@ -81,9 +82,9 @@ def _fill_sections(config: C, values: Mapping[str, Any]) -> C:
                 if key.name not in given
                 and key.default not in (dataclasses.MISSING, getattr(defaults, key.name))
             }
-            section = dataclasses.replace(
-                _fill_sections(getattr(filled, field.name), given), **omitted
-            )
+            section = _fill_sections(getattr(filled, field.name), given)
+            if omitted:  # A copy would count every setting as given.
+                section = dataclasses.replace(section, **omitted)
             filled = dataclasses.replace(filled, **{field.name: section})
     return typing.cast(C, filled)
 
@@ -411,8 +412,15 @@ def commented_yaml(cls: type[Any], default: Any = None, indent: int = 0) -> str:
             continue
         hidden = field.path if field.type == "section" and field.default is None else None
         lines += _format_comment(field, YAML_WIDTH - indent)
-        lines.append(_format_key_line(field))
+        lines.append(_format_key_line(field, commented=_is_omitted(default, field.path)))
     return textwrap.indent("\n".join(lines), " " * indent) + "\n"
+
+
+def _is_omitted(config: Any, path: tuple[str, ...]) -> bool:
+    """Return whether writing a key's default would change its meaning; see `given.py`."""
+    for name in path[:-1]:
+        config = getattr(config, name, None)
+    return isinstance(config, TracksOmitted) and not is_given(config, path[-1])
 
 
 def markdown_table(cls: type[Any], *, without: tuple[str, ...] = ()) -> str:

@@ -84,7 +84,7 @@ async def test_a_step_finishes_within_a_limit_on_each_upload(
     await score_step(megabytes=megabytes, size=size, patience_s=60)
 
 
-@pytest.mark.parametrize("size", [CALL_SIZE, WHOLE_STEP], ids=["calls", "one call"])
+@pytest.mark.parametrize("size", [10, CALL_SIZE, WHOLE_STEP], ids=["small", "calls", "one call"])
 async def test_a_deadline_on_a_slow_link_fails_only_the_later_samples(network, size):
     network.bytes_per_s = 1.25 * MB
     async with AsyncHttpClient(URL) as client:
@@ -107,6 +107,23 @@ async def test_a_short_outage_after_a_long_upload_is_retried(network):
     network.gateway = fail_during_outage
 
     await score_step(megabytes=12, size=WHOLE_STEP, patience_s=60)
+
+
+async def test_a_body_that_has_waited_for_the_link_still_has_its_patience(network):
+    network.bytes_per_s = 0.2 * MB
+    network.gateway = lambda _: HttpResponse(502, b"") if len(network.sent) == 4 else None
+
+    await score_step(megabytes=29, size=WHOLE_STEP, patience_s=30)
+
+
+async def test_slow_uploads_to_a_stalled_and_full_service_end():
+    async def read_and_reject(body, headers):
+        await asyncio.sleep(12)
+        return HttpResponse(429, b'{"error": {"code": "overloaded", "message": "it is full"}}')
+
+    async with asyncio.timeout(300):
+        with pytest.raises(NotReady, match="gave up"):
+            await score_through(read_and_reject, [("1", "x" * 4 * MB)] * 2, patience_s=60)
 
 
 async def test_an_outage_behind_a_gateway_that_reads_each_body_ends_the_call():

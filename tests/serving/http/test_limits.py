@@ -12,8 +12,11 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+import yaml
+from click.testing import CliRunner
 
-from cluster.config import HttpConfig
+from cluster.cli import main
+from cluster.config import ClusterConfig, HttpConfig
 from cluster.config.loader import parse_config
 from cluster.errors import NotReady, Overloaded
 from cluster.serving.batching.app_handle import AppHandle
@@ -102,10 +105,16 @@ async def send_slowly(bytes_per_s, seconds, n_first_bytes=0):
 async def test_a_moving_upload_is_ended_only_by_a_timeout_that_was_set(
     virtual_time, open_reader, settings, bytes_per_s, outcome
 ):
-    parsed = parse_config(HttpConfig, settings)
+    parsed = parse_config(ClusterConfig, {"http": {"max_items": 1, **settings}}).http
     upload = open_reader(pickle.loads(pickle.dumps(parsed)))
 
     assert await upload(send_slowly(bytes_per_s, seconds=100, n_first_bytes=10**6)) == outcome
+
+
+def test_the_printed_config_leaves_the_body_timeout_unset():
+    [application] = yaml.safe_load(CliRunner().invoke(main, "config serve").stdout)["applications"]
+
+    assert "body_timeout_s" not in application["args"]["http"]
 
 
 async def test_moving_uploads_take_no_slow_slot(virtual_time, open_reader):

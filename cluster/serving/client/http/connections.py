@@ -66,6 +66,7 @@ class Connections:
     def _reset_after_fork(self) -> None:
         self._windows = defaultdict(UploadWindow)
         self._delays = set()
+        self._is_closing = False
         if self._client is not None and not self._client.is_closed:
             keep_forever(self._client)
             self._client = None

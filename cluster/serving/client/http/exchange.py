@@ -155,6 +155,7 @@ class Exchange:
         self._timer = StallTimer(settings.stall_limit_s)
         self._upload = Upload(wake=lambda: None)
         self._is_waiting = False
+        self._excused_until = 0.0
         self._attempt = _Attempt()
         self._sent_tick = 0
         self._n_lost = 0
@@ -270,12 +271,22 @@ class Exchange:
     def _enter_window(self, wake: Callable[[], object]) -> bool:
         window = self._settings.window
         if self._is_waiting:
-            self._timer.update(Progress(max(window.moved_at, get_progress(self._settings.url).at)))
+            self._excuse_wait()
             if window.failure.at > time.monotonic() + self._timer.left_s:
                 raise self._give_up(window.failure.reason) from OutOfPatience()
+        else:
+            self._excused_until = time.monotonic()
         self._upload.wake = wake
         self._is_waiting = not window.try_send(self._upload, self._fit_to_link())
         return not self._is_waiting
+
+    def _excuse_wait(self) -> None:
+        """Leave the wait in the window out of the patience, while uploads or scoring progress."""
+        window = self._settings.window
+        self._timer.update(Progress(max(window.moved_at, get_progress(self._settings.url).at)))
+        if window.carried_at > self._excused_until:
+            self._timer.extend(window.carried_at - self._excused_until)
+            self._excused_until = window.carried_at
 
     def _fit_to_link(self) -> int:
         """Halve the request until it fits the window, and return its size."""
@@ -364,6 +375,7 @@ class Exchange:
         self._state.note_accepted(self._polling)
         self._call_traits.note_token()
         self._n_lost = 0
+        self._was_excused = False
         self._store(pending.results)
         if self._timer.left_s <= 0:  # The service is of 0.4.0.
             self._expire(self._timer.make_error())
@@ -460,18 +472,20 @@ class Exchange:
     def _excuse_upload(self, failure: Retry, late_s: float) -> None:
         """Leave a long upload out of the patience.
 
-        After other failures than a 429, that happens once, or an outage behind a gateway that first
-        reads each body would never end the call.
+        After other failures than a 429, that happens only once until the request makes progress, or
+        an outage behind a gateway that first reads each body would never end the call.
         """
-        is_backpressure = failure.cause in BACKPRESSURE_CAUSES
-        was_writing = self._upload.written_at > self._attempt.sent_at + self._attempt.wait_s
-        has_uploaded = was_writing or failure.cause is not Cause.NO_RESPONSE
-        if not has_uploaded or (self._was_excused and not is_backpressure):
+        if failure.cause in BACKPRESSURE_CAUSES:
+            self._timer.extend(late_s)
+            self._settings.window.carried_at = time.monotonic()
             return
-        self._was_excused |= not is_backpressure
-        self._timer.extend(late_s)
-        if is_backpressure or was_writing:  # The same holds for the bodies that wait behind it.
-            self._settings.window.moved_at = time.monotonic()
+        if self._was_excused or self._has_timed_out:  # `_note_timing` has excused the latter.
+            return
+        self._was_excused = True
+        if failure.cause is Cause.NO_RESPONSE:
+            self._timer.extend(max(0.0, self._upload.written_at - self._attempt.sent_at))
+        else:
+            self._timer.extend(late_s)
 
     def _handle_probe(self, outcome: Outcome, failure: Retry) -> None:
         """Take the outcome of an empty request. If the service responds, the link was at fault."""
@@ -517,6 +531,7 @@ class Exchange:
 
     def _note_own_progress(self) -> None:
         self._timer.update(Progress(time.monotonic()))
+        self._was_excused = False
 
     def _give_up(self, reason: str) -> NotReady:
         url = self._settings.url

@@ -27,7 +27,7 @@ MIN_BODY_BYTES = 16 * 2**10
 MAX_UNANSWERED_BYTES = 64 * 2**20
 """The first limit. By default, the service admits about this much text at once."""
 BUSY_LINK_BYTES = 8 * 2**20
-"""The link is busy while moving uploads have this much left to write."""
+"""The link is busy while uploads have this much left to write, and one of them is moving."""
 MOVING_S = 2.0
 """An upload is moving for this long after each write, so a dead connection blocks no other."""
 PROMPT_S = 15.0
@@ -68,12 +68,14 @@ class UploadWindow:
 
     Attributes:
         limit: The most bytes without a response. One body may always go.
-        moved_at: When an upload last made progress.
+        moved_at: When the service last accepted a body, or the limit was halved.
+        carried_at: Until when the link is known to have carried uploads.
         failure: The latest failure of an upload.
     """
 
     def __init__(self) -> None:
         self.moved_at = -math.inf
+        self.carried_at = -math.inf
         self.failure = Failure()
         self._lock = threading.RLock()
         self._in_order: dict[Upload, None] = {}
@@ -117,6 +119,8 @@ class UploadWindow:
         """Note that the connection has taken a chunk."""
         upload.n_unwritten = n_unwritten
         upload.written_at = time.monotonic()
+        if upload.written_at > upload.sent_at + MOVING_S:  # Buffers take the first chunks at once.
+            self.carried_at = upload.written_at
         if not n_unwritten:
             with self._lock:
                 self._wake_next()
@@ -192,9 +196,7 @@ class UploadWindow:
                 self._forget()
 
     def _admit(self, n_bytes: int) -> bool:
-        since = time.monotonic() - MOVING_S
-        moving = (each for each in self._unanswered if each.written_at > since)
-        if sum(each.n_unwritten for each in moving) >= BUSY_LINK_BYTES:
+        if self._is_link_busy():
             return False
         n_unanswered = _count_bytes(self._unanswered)
         if n_unanswered and n_unanswered + n_bytes > self.limit:
@@ -212,6 +214,12 @@ class UploadWindow:
         self._room = n_in_flight + self._trial_bytes
         self._tried_at = time.monotonic()
         return True
+
+    def _is_link_busy(self) -> bool:
+        writing = [upload for upload in self._unanswered if upload.n_unwritten]
+        if sum(upload.n_unwritten for upload in writing) < BUSY_LINK_BYTES:
+            return False
+        return time.monotonic() < max(upload.written_at for upload in writing) + MOVING_S
 
     def _find_next(self) -> Upload:
         return next(upload for upload in self._in_order if upload in self._waiting)
