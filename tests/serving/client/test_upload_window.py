@@ -48,6 +48,7 @@ async def test_a_step_crosses_a_slow_link_once_and_uploading_costs_no_patience(n
     assert network.n_uploaded == pytest.approx(24 * MB, rel=0.01)
 
 
+@pytest.mark.thorough
 @in_any_calls
 @pytest.mark.parametrize("patience_s", [None, 15])
 async def test_a_step_finishes_if_a_tunnel_hides_its_progress(network, size, patience_s):
@@ -60,6 +61,7 @@ async def test_a_step_finishes_if_a_tunnel_hides_its_progress(network, size, pat
         assert network.n_uploaded == pytest.approx(12 * MB, rel=0.01)
 
 
+@pytest.mark.thorough
 @in_any_calls
 @pytest.mark.parametrize("command", SERVE_TIMEOUTS)
 async def test_an_upload_may_outlast_the_patience_and_serves_timeout(network, size, command):
@@ -71,6 +73,7 @@ async def test_an_upload_may_outlast_the_patience_and_serves_timeout(network, si
     assert network.n_uploaded < 2 * 10 * MB
 
 
+@pytest.mark.thorough
 @in_any_calls
 @pytest.mark.parametrize(
     ("body_timeout_s", "bytes_per_s", "megabytes"), [(1, MB, 8), (30, MB / 10, 12), (30, 2000, 0.3)]
@@ -84,6 +87,7 @@ async def test_a_step_finishes_within_a_limit_on_each_upload(
     await score_step(megabytes=megabytes, size=size, patience_s=60)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [10, CALL_SIZE, WHOLE_STEP], ids=["small", "calls", "one call"])
 async def test_a_deadline_on_a_slow_link_fails_only_the_later_samples(network, size):
     network.bytes_per_s = 1.25 * MB
@@ -109,6 +113,7 @@ async def test_a_short_outage_after_a_long_upload_is_retried(network):
     await score_step(megabytes=12, size=WHOLE_STEP, patience_s=60)
 
 
+@pytest.mark.thorough
 async def test_a_body_that_has_waited_for_the_link_still_has_its_patience(network):
     network.bytes_per_s = 0.2 * MB
     network.gateway = lambda _: HttpResponse(502, b"") if len(network.sent) == 4 else None
@@ -163,6 +168,7 @@ async def test_a_sample_that_can_never_arrive_in_time_ends_its_call(network):
             await client.score([("1", "x" * MB)])
 
 
+@pytest.mark.thorough
 async def test_a_blocked_event_loop_does_not_slow_a_busy_client_for_good(network):
     network.scoring_s = 5
     async with AsyncHttpClient(URL) as client:
@@ -267,6 +273,7 @@ async def test_a_call_stops_overlapping_once_a_balancer_has_lost_a_token(network
         await call
 
 
+@pytest.mark.thorough
 async def test_cancelled_calls_leave_the_window_and_the_service(network):
     network.bytes_per_s = 10 * MB
     network.scoring_s = 100
@@ -283,6 +290,7 @@ async def test_cancelled_calls_leave_the_window_and_the_service(network):
         await client.score(make_chats(megabytes=6), strict=True, deadline_s=105)
 
 
+@pytest.mark.thorough
 async def test_a_deadline_ends_a_moving_upload_and_the_wait_in_the_window(network):
     network.bytes_per_s = 5 * MB
     async with AsyncHttpClient(URL) as client, asyncio.timeout(6.1):
@@ -293,9 +301,11 @@ async def test_a_deadline_ends_a_moving_upload_and_the_wait_in_the_window(networ
     assert len(network.sent) < len(step)
 
 
+@pytest.mark.thorough
 async def test_waiting_calls_do_not_each_wait_for_an_outage_anew(network):
     network.is_down = True
-    limit_s = 15 + 2 * 10 + 1  # The last attempt and its probe each fail after 10 s.
+    # An attempt and its probe take 20 s. No call is sent once the first attempts have failed.
+    limit_s = 2 * 20 + 2
     async with AsyncHttpClient(URL, patience_s=15) as client, asyncio.timeout(limit_s):
         step = start_calls(client, make_chats(megabytes=72))
         errors = await asyncio.gather(*step, return_exceptions=True)

@@ -26,7 +26,7 @@ MIN_BODY_BYTES = 16 * 2**10
 """A smaller body bypasses the window, until it has been too slow."""
 MAX_UNANSWERED_BYTES = 64 * 2**20
 """The first limit. By default, the service admits about this much text at once."""
-BUSY_LINK_BYTES = 8 * 2**20
+BUSY_LINK_BYTES = 4 * 2**20
 """The link is busy while uploads have this much left to write, and one of them is moving."""
 MOVING_S = 2.0
 """An upload is moving for this long after each write, so a dead connection blocks no other."""
