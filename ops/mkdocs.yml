@@ -93,3 +93,4 @@ nav:
       - Comparison: comparison.md
       - Architecture: architecture.md
       - Changelog: changelog.md
+      - Corrected rewards: corrected-rewards.md

@@ -12,8 +12,7 @@ from cluster.rlhf.config import DpoRun
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "ops" / "docs"
-OTHER_PAGES = [ROOT / "README.md", *sorted(ROOT.glob(".github/*.md"))]
-OTHER_PAGES += [ROOT / "tests/release/corrections.md", ROOT / "ops/README.md"]
+OTHER_PAGES = [ROOT / "README.md", *sorted(ROOT.glob(".github/*.md")), ROOT / "ops/README.md"]
 
 
 def without_code(page):

@@ -9,7 +9,8 @@ The corpus is in `tests/support/behaviour`. The folder `behaviour` next to this 
 
 At a release, rename the changelog's heading "Unreleased", and run `record.py VERSION HEAD` and then
 `record.py`. Once it has been published, add it to `tests/support/releases.txt`.
-Move the previous release's corrected rewards from the changelog to `corrections.md` in this folder.
+In `ops/docs/corrected-rewards.md`, put the version in place of "Unreleased", and add a section with
+the previous release's corrected rewards from the changelog.
 After adding a case, record every release again, oldest first.
 """
 
@@ -28,12 +29,13 @@ VERSIONS = [version for version in {**COMMITS, __version__: "HEAD"} if version !
 """The releases whose results are recorded, including one that is about to be published."""
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
-CORRECTIONS = Path(__file__).with_name("corrections.md")
+CORRECTIONS = CHANGELOG.with_name("corrected-rewards.md")
 RECORDS = read_records(FOLDER)
 CHANGES = tomllib.loads((FOLDER / "changes.toml").read_text("utf-8"))
 HOW_TO_ACCEPT = """
 Fix each regression. If a difference is a correction:
-  1. Describe it in ops/docs/changelog.md, under "Unreleased".
+  1. Describe it in ops/docs/changelog.md, under "Unreleased". If rewards were wrong, also add a
+     row to the table in ops/docs/corrected-rewards.md.
   2. Add an entry to tests/release/behaviour/changes.toml, in which `*` matches any text:
        [[change]]
        changelog = "a few words that occur only in that entry of the changelog"
@@ -47,7 +49,7 @@ def matches(pattern, name):
 
 
 def find_version(change):
-    """Return the release whose section of the changelog, or of its archive, describes a change."""
+    """Return the release whose section of the changelog or of the corrections has a change."""
     texts = [path.read_text("utf-8") for path in (CHANGELOG, CORRECTIONS)]
     sections = [section for text in texts for section in re.split(r"(?m)^## ", text)]
     found = [s.split()[0].lower() for s in sections if change["changelog"] in " ".join(s.split())]
