@@ -28,7 +28,8 @@ MAX_STEP = 2**53 - 1
 
 SCORING_VERSION = 8
 """The version of the scoring code. It increases when a release changes the reward of some input
-under the same model and settings. Data that was stored without a scoring version has version 1."""
+under the same model and settings, except for some corrections that the changelog names. Data that
+was stored without a scoring version has version 1."""
 OWN_PAD_TAG = ".own-pad"
 """Ends an adapter's part of a revision if its pad token makes it read a chat at another token than
 its base model's would."""
