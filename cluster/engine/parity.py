@@ -8,18 +8,8 @@ Rounding in bfloat16 hides errors of several ulp, so the two are also compared i
 bound of 2^-14 of the largest reward. If the float32 weights do not fit in memory, that comparison
 is skipped and the report gives the reason.
 
-`reward-cluster verify --model MODEL` prints these differences, which its limits allow for. The
-weights are bfloat16, and the engine computes in float32 on this CPU (2026-12-29, Intel Xeon at 2.0
-GHz with AVX-512). In bfloat16, most of the difference is the pipeline's own rounding.
-
-model                                       engine against the    the pipeline      both in float32,
-                                            Transformers          against itself    float32 ulp
-                                            pipeline, bfloat16    in float32,
-                                            ulp                   bfloat16 ulp
-------------------------------------------  --------------------  ----------------  ----------------
-`tiny`                                      1                     1                 7
-a random Llama with 32 layers of width 256  4                     4                 13
-SmolLM2-135M-Instruct with a random head    13                    13                58
+The limits allow for the pipeline's own rounding, which is most of the difference in bfloat16. The
+manual's benchmarks have the measured differences.
 """
 
 from __future__ import annotations

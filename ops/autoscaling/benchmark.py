@@ -1,35 +1,13 @@
 """Compares autoscaling policies in virtual time: `python ops/autoscaling/benchmark.py`.
 
-It prints a Markdown table, and exits with 1 if the shipped config misses a target.
-"""
+It prints a Markdown table, and exits with 1 if the shipped config misses a target, as it may in a
+short run. Each pair is the seconds waited / the GPU-seconds held per step, from the fourth step on.
+Steady calls show the wait of each call, and the GPU-seconds per 600 s.
 
-# A replica scores 40,000 tokens/s and starts in 60 s, and there are at most 8. Each pair below is
-# the seconds waited / the GPU-seconds held per step, from the fourth step on.
-#
-# This script runs synthetic steps of 4M tokens, whose pauses vary by ±10%, three times for 24
-# steps. It fails if the policy misses one of its targets, as it may in a short run. The policy that
-# knows the future has the fewest replicas for 25 s ready exactly during each step.
-#
-# workload                         ahead of steps  queue only     fixed (replicas)  knows the future
-# -------------------------------  --------------  -------------  ----------------  ----------------
-# 600 s pauses                     20.3 / 1,239    81.8 / 3,161   20.0 / 3,072 (5)  25.2 / 878
-# 600 s pauses, `min_replicas: 0`  20.3 / 782      81.3 / 3,230   20.0 / 3,072 (5)  25.2 / 345
-# 30 s pauses                      20.0 / 250      12.8 / 343     20.0 / 250 (5)    25.2 / 221
-# 120 s pauses                     20.0 / 576      13.9 / 1,059   20.0 / 699 (5)    25.2 / 404
-# 1,800 s pauses                   20.9 / 2,987    82.0 / 4,375   20.0 / 9,138 (5)  25.2 / 2,092
-# streamed over 60 s               0.9 / 806       30.9 / 2,901   0.9 / 1,205 (2)   0.9 / 724
-# streamed over 300 s              0.5 / 602       0.5 / 602      0.5 / 602 (1)     0.5 / 602
-# two jobs, 600 and 410 s          18.8 / 2,000    46.0 / 4,146   17.2 / 3,650 (6)  25.1 / 1,255
-# steps lengthen by 3%             23.2 / 2,554    87.8 / 3,604   21.1 / 6,484 (7)  23.1 / 1,392
-# evaluation every tenth step      22.8 / 1,327    74.8 / 2,914   19.1 / 2,912 (5)  25.2 / 831
-# 170 s to start                   20.1 / 1,722    100.0 / 3,182  20.0 / 3,072 (5)  25.2 / 1,208
-# dies during a step               20.5 / 1,270    82.3 / 3,172   20.0 / 3,124 (5)  25.2 / 883
-# steady calls                     0.7 / 1,801     0.7 / 1,801    0.7 / 1,801 (3)   0.7 / 1,801
-# random bursts                    45.6 / 2,082    50.2 / 2,371   49.0 / 1,368 (2)  21.7 / 933
-#
-# Most of the distance to the policy that knows the future is the time for which replicas wait for a
-# burst that may come 10% early or late. Random bursts cannot be predicted, so a fixed count serves
-# them at lower cost. Steady calls show the wait of each call, and the GPU-seconds per 600 s.
+Steps have 4M tokens, and their pauses vary by ±10%. A replica scores 40,000 tokens/s and starts in
+60 s, and there are at most 8. The policy that knows the future has the fewest replicas for 25 s
+ready exactly during each step.
+"""
 
 from __future__ import annotations
 

@@ -3,19 +3,9 @@
 The GPUs are simulated and take time to load. Time is real: `python ops/autoscaling/check.py` takes
 about an hour. It exits with 1 if a reward is lost or wrong. With `--kubernetes`, the config, the
 variables and the idle time are those of `rayservice.yaml`, and each node has one GPU.
-"""
 
-# `python ops/autoscaling/check.py --steps 6 --pause-s 60 --load-s 5 --calls 40 --max-replicas 2
-# --validate-every 4` runs steps of 1.3M tokens in real time, on simulated GPUs under Ray's node
-# autoscaler. On two busy Intel Xeon cores:
-#
-# step                        1       2       3       4       5, after a validation  6
-# --------------------------  ------  ------  ------  ------  ---------------------  ------
-# pause before it                     64 s    63 s    59 s    91 s                   60 s
-# waited                      55.1 s  18.3 s  18.3 s  24.8 s  17.9 s                 18.7 s
-# GPU-seconds with a replica  75      164     165     140     207                    146
-#
-# From the third step on, the second replica stopped in each pause. All 15,360 rewards were correct.
+For a short run, pass `--steps 6 --pause-s 60 --load-s 5 --calls 40 --max-replicas 2`.
+"""
 
 from __future__ import annotations
 

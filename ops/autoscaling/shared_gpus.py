@@ -1,16 +1,9 @@
 """Compares a step's wait on 1 and 4 shared GPUs: `python ops/autoscaling/shared_gpus.py`.
 
 Ray, the client actor and the batcher are real, and a placement group holds every logical GPU, as a
-trainer's does. The GPUs are simulated, and no trainer competes for their time.
+trainer's does. The GPUs are simulated, and no trainer competes for their time. A step has 512
+chats of 1,000 tokens, and a GPU scores 40,000 tokens/s.
 """
-
-# Steps of 512 chats of 1,000 tokens, at 40,000 tokens/s per GPU (2026-12-28, two shared cores of an
-# AMD EPYC):
-#
-# shared GPUs  each step's wait, in s  median, over that with 1
-# -----------  ----------------------  ------------------------
-# 1            12.93, 12.94, 13.14     1.000
-# 4            3.46, 3.37, 3.38        0.261
 
 from __future__ import annotations
 

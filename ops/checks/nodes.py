@@ -4,20 +4,8 @@ Each node runs in its own network namespace behind an isolated bridge, so it can
 powered off. Rollout workers on two nodes continuously request rewards from replicas with simulated
 GPUs on three other nodes, and compare each reward with its expected value.
 
-The head has Redis, and there are six rollout workers. In the run below, all nodes shared 2 cores of
-an AMD EPYC (2026-12-21), which accounts for most of the latency. The first row includes each
-worker's first call.
-
-Scenario                                  Seconds  Rewards  Lost or wrong  Median ms  Max ms
-----------------------------------------  -------  -------  -------------  ---------  ------
-No fault                                  15       9,904    0              115        10,432
-A replica node is lost                    24       10,752   0              166        3,723
-That node rejoins                         22       14,880   0              120        1,072
-Another node is partitioned for 5 s       8        336      0              125        7,699
-Its link is limited to 1 Mbit/s for 15 s  15       2,736    0              523        3,709
-The head is lost and restarted            27       7,280    0              191        4,221
-Scaling from 3 replicas to 8              44       13,088   0              249        2,986
-Scaling from 8 replicas to 1              11       3,424    0              300        594
+The head has Redis, and there are six rollout workers. All nodes share the machine's cores, which
+adds to the latency. The first scenario includes each worker's first call.
 """
 
 from __future__ import annotations

@@ -4,22 +4,6 @@ Each line gives the batcher's private memory, the bytes that malloc has handed o
 that malloc keeps, and the number of Python's own small blocks. It needs Linux with glibc.
 """
 
-#     python ops/model_check/batcher_memory.py --samples 300000
-#
-# This sends distinct samples through real Ray to simulated GPUs, in calls of 500, with `dedupe_s:
-# 5` (2026-12-29, Intel Xeon at 2.0 GHz, shared with other work). Sizes are in MiB.
-#
-# samples  private memory  in use from malloc  free, kept by malloc  Python blocks
-# -------  --------------  ------------------  --------------------  -------------
-# 0        118.0           61.4                6.4                   691,146
-# 50,000   146.8           64.8                11.8                  967,880
-# 100,000  155.9           64.8                17.1                  969,246
-# 200,000  159.5           64.0                22.0                  931,799
-# 300,000  164.5           64.0                24.5                  940,599
-#
-# After the first 50,000 samples, the memory in use stays level. Private memory still grows slowly,
-# mostly by free memory that malloc keeps.
-
 import argparse
 import ctypes
 import sys

@@ -4,22 +4,8 @@ Usage: python ops/model_check/group_placement.py [--batchers N]. PYTHONPATH sele
 
 The batchers, their client, the engine's batch planner and its prefix cache are real. Time is
 virtual, and a forward pass of the 8B model is a timer. The wait begins with the last response.
+The script sends 64 groups of 8 responses. A ratio of 1 means that every prompt is computed once.
 """
-
-# The script sends 64 groups of 8 responses. The table has the computed tokens over the distinct
-# ones, so 1 means that every prompt is computed once (2026-12-30). The last three columns have one
-# call per response. The cache has 55 GiB unless stated; 1 GiB holds 8,192 tokens.
-#
-# prompt + mean response  one call  one call, 1 GiB  full load  half load  half load, 1 GiB
-# ----------------------  --------  ---------------  ---------  ---------  ----------------
-# 300 + 8,000             1.02      1.02             1.02       1.01       1.03
-# 2,000 + 2,000           1.00      1.00             1.09       1.22       1.68
-# 4,000 + 2,000           1.00      1.00             1.10       1.24       2.18
-# 4,000 + 4,000           1.00      1.00             1.09       1.21       1.71
-# 8,000 + 2,000           1.00      1.02             1.06       1.32       2.40
-# 12,000 + 2,000          1.00      1.22             1.07       1.40       2.57
-# 15,000 + 1,000          1.00      1.17             1.11       1.97       2.85
-# 24,000 + 2,000          1.00      1.21             1.10       1.92       2.65
 
 import argparse
 import asyncio

@@ -1,12 +1,9 @@
 """Benchmark a hosted judge on rubrics: tokens computed, speed against vLLM, and memory.
 
 Each prompt has 8 responses and 12 criteria. Both servers are called over HTTP on loopback. vLLM
-gets token ids, so it does no templating or tokenization.
+gets token ids, so it does no templating or tokenization. With `--memory` instead of `--vllm`, the
+script serves a one-layer model and prints the peak memory of its deployments.
 """
-
-# With `--memory` instead of `--vllm`, the script serves a one-layer model. The peak memory of its
-# four deployments is 1,599 MiB after two calls of 2 groups, and 1,648 MiB after two more of 20
-# groups. (2026-12-26, Intel Xeon with AVX-512 and no bf16 instructions, 2 cores.)
 
 import argparse
 import os

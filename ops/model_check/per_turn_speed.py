@@ -1,20 +1,5 @@
 """Compare the CPU time of encoding every turn of an episode with that of the whole episode."""
 
-# CPU time to encode an episode with `per_turn`, relative to encoding it once. Qwen3's template
-# rewrites earlier turns, so each of its prefixes is encoded separately.
-#
-#     python ops/model_check/per_turn_speed.py MODEL [--tools --chat-template FILE]
-#
-# template                  10 turns of 100   100 turns of 100  100 turns of 10    300 turns of 10
-#                           words             words             words              words
-# ------------------------  ----------------  ----------------  -----------------  -----------------
-# Llama-3                   1.4               1.2               1.6                1.7
-# SmolLM2                   1.8               1.5               2.4                2.5
-# Qwen2.5, with tool calls  2.0               1.8               2.2                2.3
-#
-# (2026-12-26, AMD EPYC with AVX2, median of 7 rounds. Llama-3 uses `tiny`'s tokenizer, and the
-# others SmolLM2's.)
-
 import argparse
 import random
 import time

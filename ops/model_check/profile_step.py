@@ -8,23 +8,10 @@ Each run starts a service with one simulated GPU. Linux only. The paths are:
 
 Serial time is all of the actor's CPU time outside the tokenizer's thread pool. A simulated reward
 is a hash of the token ids, so equal checksums mean that the model would get equal inputs.
-"""
 
-#     python ops/model_check/profile_step.py LLAMA3/tokenizer.model LLMBAR
-#
-# This sends 4,096 samples of 4k tokens through verl's reward manager. It is one run on 2026-12-30,
-# on 2 cores of an Intel Xeon at 2.0 GHz that were shared with other work.
-#
-# measure                                                                      result
-# ---------------------------------------------------------------------------  ------
-# actor, CPU seconds                                                           10.9
-# batcher, CPU seconds                                                         8.5
-# actor, peak MiB (idle: 464)                                                  549
-# replicas of 40,000 tokens/s that one core for each process feeds, estimated  38
-#
-# With `tokenizers` instead of `fastokens`, the actor took 66.9 CPU seconds (2026-12-29). With ten
-# times the samples waiting (`--path hook --asleep --samples 40960`), it grew by 2,689 MiB for 1,496
-# MiB of text (2026-12-28).
+By default, a step has 4,096 samples of 4k tokens. To measure the memory of waiting samples, pass
+`--path hook --asleep --samples 40960`.
+"""
 
 import argparse
 import asyncio

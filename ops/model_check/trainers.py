@@ -3,15 +3,10 @@
 The policy samples responses, and scripts stand in for it in verl's tool loop and in slime's ReTool
 and Search-R1 examples. OpenRLHF, slime (a checkout), verl and TRL must be importable;
 `ops/test-trainers` installs pinned versions instead. The exit status is 1 if a reward differs from
-that of the original messages.
-"""
+that of the original messages. Only TRL generates; the others get stored tokens.
 
-# `python ops/model_check/trainers.py MODEL POLICY` sends rollouts of SmolLM2-135M-Instruct through
-# the dataset and reward code of OpenRLHF 0.11.2, verl 0.9.1, TRL 1.20.0 and slime (August 2026) to
-# a service. Only TRL generates; the others get stored tokens. All 156 rewards are within 1e-5 of
-# plain Transformers in float32, for `tiny` and for SmolLM2 with a random head. With `--only-tools`
-# and `tiny`, the 17 rewards of verl's tool loop and slime's ReTool and Search-R1, with scripted
-# turns, are within 6e-6.
+Usage: python ops/model_check/trainers.py MODEL POLICY [--only-tools]
+"""
 
 import argparse
 import sys

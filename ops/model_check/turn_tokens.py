@@ -5,9 +5,6 @@ Usage: python ops/model_check/turn_tokens.py RUN.csv... with the columns `gpus`,
 and each replica has the 0.7 GiB of cache of a shared GPU. See `group_placement.py` for the rest.
 """
 
-# For the median steps of eight public verl runs, a turn computes at most 1.04 times the distinct
-# tokens.
-
 import asyncio
 import csv
 import sys

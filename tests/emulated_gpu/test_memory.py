@@ -1,16 +1,6 @@
 """GPU memory for a model of Llama-3-8B's shapes, on torch's real caching allocator."""
 
-# `bash ops/emulated-gpu --memory` prints these figures, besides those in the manual's benchmarks.
-# They are from torch 2.14.1 on an emulated H100 with 80 GB.
-#
-# - After loading, 1.1 GiB are reserved but unused.
-# - 1,000 responses of 12 tokens to a prompt of 3,900 take 1.8 GiB beyond the weights and the
-#   cache, and the cache is kept.
-# - 16 episodes of 16,384 tokens, scored every 2,048 tokens, compute 1.00 times the unique tokens.
-# - A shared FsfairX takes 18.6 GiB when ready, and no more through full batches and model changes.
-#   A shared Qwen3-0.6B takes 3.5 GiB when ready and after waking.
-# - Over 100 turns, a sleeping 8B replica holds under 0.001 GiB beyond the CUDA context.
-# - On an A100 with 40 GB, a rolling update keeps the plan and the size of the cache.
+# `bash ops/emulated-gpu --memory` runs these tests and prints their figures.
 
 from contextlib import nullcontext
 

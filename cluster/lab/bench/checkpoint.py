@@ -5,27 +5,6 @@ vLLM configurations take turns within each round, and each starts with an empty 
 Throughput ratios are computed per round, so that drift in the machine's speed cancels out.
 """
 
-# These are the tokens/s behind the manual's ratios for two Intel Xeons with 2 cores. The first, at
-# 2.0 GHz, has no bf16 instructions (2026-12-29), and the second has AMX (2026-12-31).
-#
-# workload, float32                  `invariant`  `fast`  vLLM
-# ---------------------------------  -----------  ------  -----
-# unrelated conversations            476          459     395
-# 8 responses per prompt             1,782        1,686   1,479
-# one system prompt, 8 questions     2,167        2,202   1,780
-# 8 multi-turn episodes of one task  841          817     681
-# a reward after each turn           2,351        2,344   1,563
-# the last turn alone                440          417     374
-#
-# workload, bfloat16 with AMX        `invariant`  `fast`  vLLM
-# ---------------------------------  -----------  ------  ------
-# unrelated conversations            4,486        4,572   4,493
-# 8 responses per prompt             17,015       17,189  18,173
-# one system prompt, 8 questions     18,084       17,911  16,892
-# 8 multi-turn episodes of one task  7,528        7,773   8,153
-# a reward after each turn           23,918       23,643  17,578
-# the last turn alone                4,588        4,518   4,465
-
 from __future__ import annotations
 
 import json

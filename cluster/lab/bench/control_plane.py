@@ -1,23 +1,8 @@
-"""Control plane benchmark (`bench cluster --fake-gpu N`): throughput with simulated GPUs."""
+"""Control plane benchmark (`bench cluster --fake-gpu N`): throughput with simulated GPUs.
 
-# Each replica sleeps for as long as an 8B model would take on an H200, which gives an estimated 80
-# sequences/s. One client sends calls of 64 sequences of 500 tokens. At that speed, a million such
-# sequences cost 3.5 H200 hours. Measured on an Intel Xeon with AMX under KVM, 2 cores:
-#
-# fake GPUs  `--gpu-speed`  `--batchers`  sequences/s                    bottleneck
-# ---------  -------------  ------------  -----------------------------  ----------
-# 8          1              1             622 of a possible 640          the GPUs
-# 4          16             1             2,439, with 4 calls in flight  the CPU
-# 4          16             2             2,603                          the CPU
-# 16         4              1             1,810                          the CPU
-# 64         1              1             1,273 to 1,666                 the CPU
-#
-# In the second row, the batcher used 0.56 cores, the client 0.38, the replicas 0.38 and Ray 0.4. In
-# the last, the 64 idle replica processes used 0.9 of a core.
-#
-# On 2 slower cores (Intel Xeon at 2.0 GHz, 2026-12-29), the second row's command peaked at 1,085 to
-# 1,464 sequences/s in four runs. In the slowest run, the batcher used half a core for about 1,000
-# sequences/s.
+Each replica sleeps for as long as an 8B model would take on an H200. One client sends calls of 64
+sequences of 500 tokens.
+"""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ its bytes at the device's bandwidth. Kernels run one after another. Meanwhile, t
 most one per `Peaks.launch_s` seconds, and the slower side sets the total. The result is not a
 measurement, but a lower bound on the time, for comparing versions of the code.
 
-The table is from `bench engine --preset 8b --count h200`: Llama-3-8B with `invariant` numerics and
+`bench engine --preset 8b --count h200` prints a table for Llama-3-8B with `invariant` numerics and
 a token budget of 16,384.
 
 - Rows is the number of tokens that are computed, after prefix sharing and padding.
@@ -17,34 +17,11 @@ a token budget of 16,384.
   launches cost the host more, so small batches are slower than this without CUDA graphs.
 - Of peak is the useful FLOP/s, without padding, as a share of the data sheet's peak.
 
-Call                                          Rows    Launches  TFLOP    GB     Other  ms       Of
-                                                                                GB              peak
---------------------------------------------  ------  --------  -------  -----  -----  -------  ----
-One conversation of 1,200 tokens              1,280   380       17.9     28     7.6    20.3     83%
-8 responses of 300 tokens to a prompt of 300  2,816   445       38.9     46     18.0   44.2     85%
-One of those responses, prompt cached         512     412       7.1      20     3.1    8.0      52%
-The same with CUDA graphs                     512     209       7.2      20     3.4    8.2      51%
-One response of 100 tokens, prompt of 900     256     412       3.6      17     1.8    4.1      34%
-  cached
-The same with CUDA graphs                     256     209       3.6      17     1.9    4.2      34%
-16 responses of 400 tokens to a prompt of     7,168   444       100.2    98     46.8   116.2    85%
-  600
-4 prompts with 8 responses each, 8,192        8,192   444       113.3    111    54.1   129.7    88%
-  tokens
-8 prompts with 8 responses each, 16,384       16,384  444       226.6    207    108.2  259.2    88%
-  tokens
-96 unrelated conversations of 170 tokens      16,384  379       223.2    193    97.3   247.4    91%
-160 responses of 100 tokens, prompt of 3,900  16,128  476       252.1    441    264.9  372.2    68%
-  cached
-One conversation of 5,000 tokens              5,120   864       76.2     77     36.5   96.9     78%
-64 responses of 200 tokens to a prompt of     45,568  1,241     1,120.6  1,094  784.1  2,238.4  51%
-  32k
-
-With up to 4,096 tokens of context, a forward pass launches 379 to 476 kernels. The count depends on
-whether the batch shares prefixes and reads the prefix cache, but not on the number of
-conversations. FP8 adds 128 kernels. Longer contexts add the kernels of cascade attention, and a
-conversation that exceeds the token budget splits its matmuls into pieces. Long shared prefixes
-increase memory traffic, because their keys are gathered for each response.
+The number of kernels in a forward pass depends on whether the batch shares prefixes and reads the
+prefix cache, but not on the number of conversations. FP8 adds kernels. Contexts beyond 4,096 tokens
+add those of cascade attention, and a conversation that exceeds the token budget splits its matmuls
+into pieces. Long shared prefixes increase memory traffic, because their keys are gathered for each
+response.
 
 The host does not synchronize with the GPU until it reads the rewards. The estimate excludes packing
 on the host, and assumes the launch cost of torch's eager operators.

@@ -8,22 +8,7 @@ Rendering covers everything from the scores to the response's bytes. Both are ti
 on the same bodies.
 
 The share is that of parsing and rendering in the request's latency. Items have 501 tokens on
-average. Measured on 2026-12-25 on an AMD EPYC without bf16 instructions, 2 cores; medians of 5
-rounds:
-
-client                     items  parse, ms  render, ms  request, ms  share
--------------------------  -----  ---------  ----------  -----------  -----
-OpenRLHF                   64     3.54       0.02        927          0.39%
-OpenRLHF, one sample       1      0.11       0.00        37           0.28%
-slime, one sample          1      0.02       0.00        39           0.06%
-LLaMA-Factory              64     0.64       0.01        922          0.07%
-vLLM                       64     0.65       0.14        926          0.09%
-vLLM, ids                  64     7.74       0.21        849          0.94%
-SGLang                     64     0.66       0.14        956          0.09%
-SGLang, embeddings         64     0.63       0.08        952          0.07%
-text-embeddings-inference  64     0.75       0.05        946          0.08%
-infinity                   64     0.64       0.10        959          0.08%
-Triton, binary             64     0.25       0.02        927          0.03%
+average.
 """
 
 from __future__ import annotations

@@ -6,15 +6,6 @@ rounds is reported. Differences of one percent are thus measurable even if the m
 drifts.
 
 `reward-cluster bench engine --heads --adapters` scores 16 sequences with 10,163 tokens in total.
-Measured on 2026-12-25 on an AMD EPYC with AVX512-BF16, 2 cores; medians of 12 rounds:
-
-setup                                     tokens/s  ratio  relative to
-----------------------------------------  --------  -----  -----------------------------------------
-a head with 64 labels                     35,806    1.00   a head with one label
-a two-layer head                          35,746    0.99   a head with one label
-a two-layer head that scores each of 8    30,213    0.89   a two-layer head that scores only the
-  steps                                                      last token
-two alternating LoRA adapters             16,772    0.87   one adapter
 """
 
 from __future__ import annotations

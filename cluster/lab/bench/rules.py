@@ -5,9 +5,7 @@ because a machine's speed drifts. The service's CPU time includes Ray's processe
 does not. The idle Ray cluster slightly increases the pool's wall time, so the ratio of CPU times is
 the stricter comparison.
 
-The benchmark also sends 256 separate futures to an async function that waits 0.5 s. They take 4.0
-s, which is 2.0 times the ideal for one process with 64 calls in flight. (`--samples 8 --rounds 3`,
-2026-12-29, Intel Xeon at 2.0 GHz, 2 cores.)
+The benchmark also sends 256 separate futures to an async function that waits 0.5 s.
 """
 
 from __future__ import annotations

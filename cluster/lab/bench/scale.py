@@ -7,17 +7,7 @@ forward pass is only a timer, so hundreds of GPUs need no hardware. Batchers sha
 so only one batcher is simulated, with its share of the GPUs.
 
 Each Ray call is assumed to cost the batcher 3 ms of CPU time (`--call-ms`), which is an estimate
-from `bench cluster --fake-gpu`. Run on 2026-12-21 on an AMD EPYC:
-
-H200s  batchers  sequences/s  GPUs busy  each batcher busy
------  --------  -----------  ---------  -----------------
-8      1         640          100%       15%
-64     1         4,118        80%        100%
-64     2         5,113        100%       64%
-512    1         3,726        9%         100%
-512    4         16,350       40%        100%
-512    8         36,993       90%        100%
-512    16        40,919       100%       54%
+from `bench cluster --fake-gpu`.
 """
 
 from __future__ import annotations

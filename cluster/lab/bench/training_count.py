@@ -3,17 +3,7 @@
 `reward-cluster bench training --count h100` runs the real training step on tensors that have shapes
 but no values, and counts its memory and operations. The model is sharded by FSDP2 over 8 GPUs
 (`--gpus`) and trained with the settings of FsfairX-LLaMA3-RM's model card. A step has 512 pairs,
-with prompts of 400 tokens and responses of 300. The table shows one GPU's share, which is 89,600
-tokens before prefix sharing (counted on 2026-12-25).
-
-trained                                              tokens     weights     peak      TFLOP  seconds
-                                                     computed   and         memory
-                                                                optimizer
-                                                                state
----------------------------------------------------  ---------  ----------  --------  -----  -------
-all weights                                          64,000     11.3 GB     25.9 GB   3,395  5.4
-all weights, 6 pairs from each prompt's 4 responses  17,600     11.3 GB     22.2 GB   936    1.6
-LoRA of rank 16, `base_dtype: bfloat16`              64,000     1.9 GB      12.1 GB   2,763  5.7
+with prompts of 400 tokens and responses of 300. The result is one GPU's share.
 
 The memory figures count only tensors, and exclude the CUDA context, NCCL's buffers and
 fragmentation. The seconds are a lower bound, not a measurement: they come from the H100's data

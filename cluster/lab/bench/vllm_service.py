@@ -3,13 +3,8 @@
 Both run the same checkpoint with the same vLLM arguments and threads, and they alternate in every
 round. vLLM alone gets a round's sequences in one call, which is its best case. The service gets
 them in calls of 16, as a trainer sends them. Every round has new token ids, so no cache helps.
+The model is a random Llama.
 """
-
-# `reward-cluster bench cluster --calls 4 --vllm PYTHON` serves a random Llama with 24M parameters
-# in its layers. vLLM alone has the same arguments and threads, and gets all sequences of a round in
-# one call. The service reached 0.93 of its throughput in a run of 3 rounds, and 0.91 in one of 9.
-# These are medians, and single rounds range from 0.77 to 0.99 (2026-12-26, Intel Xeon with AVX-512
-# and no bf16 instructions, one thread, vLLM 0.32.0).
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """A chaos run: concurrent callers check every result while faults are injected.
 
-With `--min-faults 3 --seed 5968`, all three faults hit a service that has scaled to zero. With
-three such faults and `--recording-folder` on a volume that is full after the first file, all 10,302
-composite rewards were correct (AMD EPYC, 2 cores).
+With `--min-faults 3 --seed 5968`, all three faults hit a service that has scaled to zero.
 """
 
 from __future__ import annotations

@@ -7,17 +7,10 @@ trainers decode what they send. `pytest -s -k enough` prints how many rollouts h
 turns in each of TRL's chat templates, in each trainer's way, on a stand-in vocabulary. It compares
 their token ids with `apply_chat_template` on the original messages, for a reward model with the
 same template, Llama 3's and Qwen3's. Chats that the reward model's template cannot express are not
-counted. These counts are for the 108 templates of TRL 1.20:
+counted.
 
-                            equal ids  ids of a chat with the   definitions as text  rejected  wrong
-                                       same text
---------------------------  ---------  -----------------------  -------------------  --------  -----
-with `policy`               14,876     536                      146                  0         0
-without, and without tools  7,221      733                                           604       0
-
-The second column holds the known limits, reasoning that stays in `<think>` tags, and schema details
-that the policy's template does not write. For twelve policies with real vocabularies, no rollout is
-wrong or blamed, and with `policy` none is rejected.
+The known limits get the ids of a chat with the same text: reasoning that stays in `<think>` tags,
+and schema details that the policy's template does not write.
 """
 
 import re

@@ -1,14 +1,7 @@
 """A policy's reward rises under verl's GRPO, but not if each step's rewards are shuffled."""
 
 # `bash ops/test-trainers verl -s -k check_learning` trains a random two-layer policy for 14 steps
-# of 32 responses of 3 tokens. These are the mean rewards of the first and the last three steps, on
-# 2 cores of an Intel Xeon (2.0 GHz, AVX-512), with the built-in model in float32:
-#
-# seed  GRPO           control
-# ----  -------------  --------------
-# 1     -3.30 to 1.48  -3.37 to -2.97
-# 2     -2.90 to 0.30  -2.92 to -2.68
-# 3     -3.90 to 0.32  -4.00 to -4.41
+# of 32 responses of 3 tokens, with the built-in model in float32.
 
 from statistics import mean
 
