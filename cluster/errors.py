@@ -56,7 +56,7 @@ class RewardError(Exception):
 
     Attributes:
         sample_fault: Whether the sample itself, rather than the service, caused the error. Only
-            then may a fallback reward replace the error: a client's `failed` argument, or the
+            then may a substitute replace the error: a client's `failed` argument, or the
             `if_failed` setting of a reward. `failed=None` also masks some other errors.
         components: For a composite reward (a weighted total of several rewards) that failed, the
             result of each of its component rewards, by name.
@@ -90,7 +90,7 @@ class RewardError(Exception):
     def blame_sample(self, sample_fault: bool = True) -> Self:
         """Record whether the scored sample, rather than the service, caused the error.
 
-        Only an error that the sample caused may be replaced by a fallback reward. The method
+        Only an error that the sample caused may be replaced by a substitute. The method
         returns `self`.
         """
         self.sample_fault = sample_fault

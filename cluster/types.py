@@ -385,7 +385,7 @@ class Component(Stored):
         parts: The scores of a judge's rubric criteria, or a function's other numbers, by name.
         sample_fault: Whether the sample, rather than the service, caused the error. None uses the
             default of the error class for `code`.
-        substitute: The configured fallback reward (`if_failed`) that the total uses in place of
+        substitute: The configured substitute (`if_failed`) that the total uses in place of
             this failed component, or None.
         revision: The revision of the weights, if a model produced the value. HTTP responses have no
             such field and include the revision in `source`.

@@ -52,8 +52,8 @@ def chaos(
     damages the weights of replicas, which the service must then report as faulty. Meanwhile
     the service changes its weights, sleeps and scales to zero. Every scoring call must finish, and
     every component of every reward must be bitwise equal to the value computed offline. All rewards
-    in one non-streaming response must come from the same model revision. A configured fallback
-    reward (`if_failed`) may be used only if the sample itself caused the failure. At the end, the
+    in one non-streaming response must come from the same model revision. A configured substitute
+    (`if_failed`) may be used only if the sample itself caused the failure. At the end, the
     queues must be empty. Runs of more than about a minute also check for memory leaks.
 
     The exit status is 0 if all checks passed and 1 otherwise.

@@ -320,7 +320,7 @@ class HttpConfig(TracksOmitted):
     text in any other format is rejected. By default, the template is detected for each text; see
     `engine.retemplate`."""
     reward_for_failed: Reward | None = None
-    """Fallback reward for a sample that can never be scored, such as one that is too long. It
+    """The substitute for a sample that can never be scored, such as one that is too long. It
     applies only to the APIs compatible with other servers (`http.dialects`), and is meant for
     clients that would otherwise keep retrying the request. By default, the request fails, so that a
     failure never becomes a reward."""

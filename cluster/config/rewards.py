@@ -50,8 +50,8 @@ class RewardConfig(TracksOmitted):
     """Minimum reward that a response must get from this component. If it gets less, its total
     reward is the fixed value `total.gated` instead of the weighted sum of the components."""
     if_failed: Reward | None = None
-    """Fallback reward for this component if the response itself makes it fail, for example by
-    making a rule time out. Without a fallback, the sample gets an error instead of a total reward.
+    """The substitute for this component if the response itself makes it fail, for example by
+    making a rule time out. Without one, the sample gets an error instead of a total reward.
     Other failures, such as an outage, always give an error."""
     timeout_s: Positive = 10.0
     """Timeout of a rule or function for one response, in seconds. A function has 120 s more for
@@ -65,7 +65,7 @@ class RewardConfig(TracksOmitted):
     loads."""
     max_failure_rate: Annotated[float, Interval(ge=0, le=1)] = 0.9
     """Highest fraction of a training job's recent samples on which this component may fail and
-    still use its fallback reward (`if_failed`). Above it, failed samples get errors instead, so
+    still use its substitute (`if_failed`). Above it, failed samples get errors instead, so
     that a broken reward does not go unnoticed. 1 disables this check."""
     media: Literal["refuse", "ignore", "send"] = "refuse"
     """What a model or judge does with a sample that has images, video or audio. `refuse` gives the

@@ -219,7 +219,7 @@ def check_text(text: Any, location: str, generated: bool = False) -> str:
         text: The value to validate.
         location: How error messages refer to the value, such as "the response".
         generated: Whether the policy wrote the text. An error for invalid Unicode is then blamed on
-            the sample, so a fallback reward, if the user configured one, may replace the error.
+            the sample, so a substitute, if the user configured one, may replace the error.
     """
     if not isinstance(text, str):
         raise InvalidInput(f"{location} must be a string, not {_describe_type(text)}")

@@ -1,9 +1,9 @@
-"""Decides when a failed sample may get a configured fallback reward instead of an error.
+"""Decides when a failed sample may get a configured substitute instead of an error.
 
-The fallback, called a substitute, is set by a client's `failed` argument or a reward's `if_failed`
-setting. It is used under two conditions. The code that raised the error must have identified the
-sample as the cause (`RewardError.sample_fault`), and the circuit breaker must be closed. The
-breaker opens when nearly every sample fails, because the cause is then a broken backend or setting.
+A substitute is set by a client's `failed` argument or a reward's `if_failed` setting. It is used
+under two conditions. The code that raised the error must have identified the sample as the cause
+(`RewardError.sample_fault`), and the circuit breaker must be closed. The breaker opens when nearly
+every sample fails, because the cause is then a broken backend or setting.
 
 `failed=None` invents no reward, so its first condition is weaker: the error must concern only that
 sample, whatever caused it.

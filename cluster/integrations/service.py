@@ -53,7 +53,7 @@ from cluster.types import Conversation, Message, Phase, Score
 class RewardColumns:
     """Converts scoring results to lists of rewards: the total, or one named component.
 
-    A sample that cannot be scored may get a fallback reward. The failure rate is tracked across
+    A sample that cannot be scored may get a substitute. The failure rate is tracked across
     calls, separately for the total and each component. Once it is too high, the error is raised
     instead.
     """

@@ -5,7 +5,7 @@
     GRPOTrainer(..., reward_funcs=reward_func(fields=["answer"], group_size=8))  # the total
     GRPOTrainer(..., reward_funcs=reward_funcs("quality", "correct", fields=["answer"]))
 
-A sample that itself causes scoring to fail raises an error, unless you set a fallback reward with
+A sample that itself causes scoring to fail raises an error, unless you set a substitute with
 `failed`. With `failed=None`, TRL ignores this function for that response. If no other function
 scores it, GRPO and RLOO mask it; before TRL 1.6, and in online DPO, its reward is 0. Both the
 conversational and the standard dataset format are supported. OnlineDPOTrainer needs a synchronous

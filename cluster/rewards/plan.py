@@ -1,7 +1,7 @@
 """Selects the components of a composite reward for a sample, and combines them into a total.
 
 A component is one model, rule, function or judge; other modules compute their values. A failed
-component gets a value only if its `if_failed` setting provides a fallback.
+component gets a value only if its `if_failed` setting provides a substitute.
 """
 
 from __future__ import annotations
@@ -290,7 +290,7 @@ class RewardPlan:
     ) -> Score | RewardError:
         """Combine a sample's reward components into a total, and return `score` with that reward.
 
-        `weights` names the components to use. If one failed and has no fallback value, its error is
+        `weights` names the components to use. If one failed and has no substitute, its error is
         returned instead. `components` may omit the service's own model, whose reward is then taken
         from `score`.
         """
@@ -378,8 +378,8 @@ def _clip(value: float, bounds: tuple[float, float] | None) -> float:
 def _make_total_error(components: Mapping[str, Component], failed: Sequence[str]) -> RewardError:
     """Return the one error to report for a sample, given the names of its failed components.
 
-    An error that the sample did not cause, such as an outage, is preferred, so that a fallback
-    reward cannot hide it. Next, a permanent error is preferred to a retryable one, because a retry
+    An error that the sample did not cause, such as an outage, is preferred, so that a substitute
+    cannot hide it. Next, a permanent error is preferred to a retryable one, because a retry
     cannot help then.
     """
     errors = {name: component_error(components[name]) for name in failed}

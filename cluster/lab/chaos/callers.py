@@ -80,7 +80,7 @@ class ChaosClient:
     def simulate_outage(self) -> None:
         """Score a few items, and make the reward function raise a connection error for one.
 
-        That item must get an error. The fallback reward (`if_failed`) is only for failures that the
+        That item must get an error. The substitute (`if_failed`) is only for failures that the
         sample itself causes, and must not hide an outage.
         """
         call = self._new_call("function outage", TARGET_APP, 4, must_fail=(1,))

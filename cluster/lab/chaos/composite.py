@@ -15,12 +15,12 @@ from cluster.lab.chaos.ledger import ExpectedTotal
 ADAPTER = "style"
 WEIGHTS = {"model": 1.0, "adapter": 0.5, "rule": 2.0, "function": 0.25}
 SUBSTITUTE = -1000.0
-"""The fallback reward (`if_failed`) that a component gets if a sample makes it fail."""
+"""The substitute (`if_failed`) that a component gets if a sample makes it fail."""
 KEYWORD = "bread"
 """The word that the regex rule rewards."""
 UNGRADABLE = "never"
 """The test's reward function, `grade`, fails on purpose for responses that start with this word.
-Only for those responses may the service use the fallback reward, `SUBSTITUTE`."""
+Only for those responses may the service use the substitute, `SUBSTITUTE`."""
 GROUP_REWARD = "brevity"
 """The group reward, which only the calls that send groups select."""
 GROUP_SIZE = 4
@@ -42,7 +42,7 @@ def grade(response: str, outage: bool = False, **_: Any) -> float:
 def configure_rewards(with_adapter: bool) -> dict[str, dict[str, Any]]:
     """Return the `rewards` config section of the app under test.
 
-    Every reward except the model's has a fallback value (`if_failed`). The run can thus detect if
+    Every reward except the model's has a substitute (`if_failed`). The run can thus detect if
     the service wrongly returns that value after an injected fault.
     """
     rewards: dict[str, dict[str, Any]] = {

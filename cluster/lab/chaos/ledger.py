@@ -8,7 +8,7 @@ A violation is a breach of one of these invariants:
 - Outside a weight change, all results come from the current revision.
 - All components of a composite reward come from one revision, and so do all results of a
   non-streaming call.
-- A fallback reward (`if_failed`) is used only for failures that the sample itself caused.
+- A substitute (`if_failed`) is used only for failures that the sample itself caused.
 - A group reward is computed from the whole group, or not at all.
 
 The ledger is thread-safe.

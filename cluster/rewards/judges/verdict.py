@@ -153,8 +153,7 @@ class VerdictParser:
         """Return whether the judge's score is above the configured range.
 
         Such a score means that the judge's prompt asks for a larger scale than `judge.range`. The
-        failure must not be blamed on the sample, or the best responses would get the fallback
-        reward.
+        failure must not be blamed on the sample, or the best responses would get the substitute.
 
         `quotable` is the text under evaluation. A score that also appears there as a verdict is
         ignored, because the judge may have copied it.

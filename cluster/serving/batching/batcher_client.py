@@ -316,7 +316,7 @@ def to_reward_error(failure: BaseException) -> RewardError:
     """Convert a failure that will not be retried to the `RewardError` that the caller gets.
 
     An unexpected exception is logged, and the caller sees only its class. It becomes a plain
-    `RewardError`, which a fallback reward such as `if_failed` never replaces.
+    `RewardError`, which a substitute such as `if_failed` never replaces.
     """
     if isinstance(failure, RewardError):
         return failure

@@ -76,7 +76,7 @@ def build_http_app(
     Args:
         scorer: Scores the requests.
         config: The HTTP settings.
-        metrics: Counts errors, and the failed samples that got the fallback reward
+        metrics: Counts errors, and the failed samples that got the substitute
             `http.reward_for_failed`.
         inspector: Backs `/v1/tokenize`, `/v1/status` and `/v1/reward_plan`. None omits them.
         sleeper: Backs `/sleep`, `/wake_up` and `/is_sleeping`. None omits them.

@@ -294,13 +294,13 @@ SampleFault = Annotated[
 
 
 class ComponentFailure(BaseModel):
-    """Details of a reward component that failed: whether the sample caused it, and any fallback."""
+    """A reward component that failed: whether the sample caused it, and its substitute."""
 
     sample_fault: SampleFault = None
     substitute: Annotated[
         float | None,
         Field(
-            description="The fallback value that the total reward used in place of the failed "
+            description="The substitute that the total reward used in place of the failed "
             "component, from its `if_failed` setting."
         ),
     ] = None
@@ -310,7 +310,7 @@ Failures = Annotated[
     dict[str, ComponentFailure] | None,
     Field(
         description="For each reward component that failed, by name: whether the sample caused "
-        "the failure, and any fallback value that was used."
+        "the failure, and any substitute that was used."
     ),
 ]
 ComponentSettings = Annotated[

@@ -89,7 +89,7 @@ class Snapshot:
         full_disks: Warnings about full disks on this node and on the replicas' nodes.
         jobs: The reward statistics of each recent training job.
         outcomes: For each reward, how many samples were scored, how many failed, and how many of
-            the failed ones got a fallback reward.
+            the failed ones got a substitute.
         standby_model: The model that the next replica will serve, if none is running by design.
         standby_apps: The applications that have scaled to zero, among this one and those whose
             models its rewards use. Scoring would start a replica in them.

@@ -288,7 +288,7 @@ def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> 
     """Merge the batchers' reward statistics, and return them as keyword arguments of `Snapshot`.
 
     `parts` has one entry per batcher. `n_replaced_totals` counts the samples that failed and got
-    the fallback reward `http.reward_for_failed`.
+    the substitute `http.reward_for_failed`.
     """
     stats = RewardStats()
     for part in parts:

@@ -146,7 +146,7 @@ COMPONENT_ERRORS = Metric(
 SUBSTITUTIONS = Metric(
     "counter",
     "reward_substitutions",
-    "Failed rewards that were replaced by a configured fallback value.",
+    "Failed rewards that were replaced by a configured substitute.",
     ("reward",),
 )
 JUDGE_TOKENS = Metric(

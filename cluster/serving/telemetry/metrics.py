@@ -133,7 +133,7 @@ class ServingMetrics:
         self._record(definitions.ERRORS, n, code=code)
 
     def record_substitutions(self, name: str, n: int) -> None:
-        """Count `n` failed rewards that were replaced by a configured fallback value.
+        """Count `n` failed rewards that were replaced by a configured substitute.
 
         `name` is the name of a component of the composite reward, or "reward" for the total.
         """

@@ -188,7 +188,7 @@ async def handle_dialect_request(
 def _extract_rewards(
     results_N: Sequence[Score | RewardError], substitute: float | None, breaker: CircuitBreaker
 ) -> list[float]:
-    """Return the reward of each result, or the fallback `substitute` for a failed sample.
+    """Return the reward of each result, or `substitute` for a failed sample.
 
     The fallback is only for failures that the sample itself caused, such as being too long.
 
