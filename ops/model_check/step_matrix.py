@@ -13,10 +13,6 @@ makes each call a group. The paths:
 The exit status is 1 if a reward is missing, or differs from that of the one call.
 """
 
-# With `--backlog 81920`, submitting ten steps as single futures to a sleeping service took 6.3
-# times as long as the one call, and scoring them after `wake` 9.6 times. The actor held 6.0 GiB.
-# This is one run on 2 cores of an Intel Xeon at 2.6 GHz with AMX (2026-12-31).
-
 import argparse
 import asyncio
 import os
