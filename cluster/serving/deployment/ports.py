@@ -57,8 +57,8 @@ def reserve_http_port(
         with reserve_haproxy_ports(host, port, variables, echo):
             yield
         return
-    # The claim shows that no HAProxy is about to take the port, and makes starts take turns. It is
-    # not kept, because another service may use this port on another host.
+    # The claim shows that no HAProxy is about to take the port, and refuses a simultaneous start.
+    # It is not kept, because another service may use this port on another host.
     with _claim_port(host, port):
         held = _bind_http_port(host, port)
     with held:

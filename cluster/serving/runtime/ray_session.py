@@ -69,9 +69,10 @@ _private_sessions: set[str | None] = set()
 
 UV_VARIABLE = "UV_RUN_RECURSION_DEPTH"
 """`uv run` sets this for its command."""
+UV_SWITCH = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 UV_ADVICE = (
     "under `uv run`, a Ray that other machines can join uploads the current folder, which "
-    "RAY_ENABLE_UV_RUN_RUNTIME_ENV=0 prevents"
+    f"{UV_SWITCH}=0 prevents"
 )
 
 
@@ -236,7 +237,8 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
         ray.shutdown()
         if isinstance(error, ConfigError):
             raise
-        advice = f"; {UV_ADVICE}" if allow_remote and UV_VARIABLE in os.environ else ""
+        has_uv_hook = UV_VARIABLE in os.environ and UV_SWITCH not in os.environ
+        advice = f"; {UV_ADVICE}" if allow_remote and has_uv_hook else ""
         raise NotReady(
             f"Ray failed to start on this machine: {get_first_line(error).rstrip('.')}. Its logs "
             f"are in {temp_dir}/ray/session_latest/logs; set "

@@ -29,7 +29,7 @@ MAX_UNANSWERED_BYTES = 64 * 2**20
 BUSY_LINK_BYTES = 4 * 2**20
 """The link is busy while uploads have this much left to write, and one of them is moving."""
 MOVING_S = 2.0
-"""An upload is moving for this long after each write, so a dead connection blocks no other."""
+"""An upload is moving for this long after each write, so dead connections alone block nobody."""
 PROMPT_S = 15.0
 """A response within this time raises the limit by half of its request's body. Otherwise, one pause
 of a trainer's event loop could slow a client that is never idle for good."""
