@@ -7,6 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 from transformers import Qwen3Config, Qwen3ForSequenceClassification
+from transformers.models.gemma3.modeling_gemma3 import Gemma3RMSNorm
+from transformers.models.gemma4.modeling_gemma4 import Gemma4RMSNorm
 from transformers.models.qwen3.modeling_qwen3 import Qwen3RMSNorm, apply_rotary_pos_emb
 
 from cluster.engine.kernels import cpu, eager, gpu, list_supported_kernels, load_kernels
@@ -52,10 +54,12 @@ def interpreter(monkeypatch):
     )
 
 
-@pytest.fixture(
-    params=CASES,
-    ids=lambda case: f"{case[0][-1:] if type(case[0]) is tuple else case[0]}-{case[1]}",
-)
+def name_case(case):
+    kind, dtype = case
+    return f"{kind[-1:] if type(kind) is tuple else kind}-{dtype}"
+
+
+@pytest.fixture(params=CASES, ids=name_case)
 def case(request):
     kind, dtype = request.param
     if kind == "interpreter":
@@ -74,6 +78,12 @@ def case(request):
         )
 
     return SimpleNamespace(ops=ops, dtype=dtype, random=random, kind=kind)
+
+
+def without_torch(test):
+    """Run a test of `ModuleOps`, which plain torch does not implement, on the other cases."""
+    others = [each for each in CASES if each[0] != "torch"]
+    return pytest.mark.parametrize("case", others, indirect=True, ids=name_case)(test)
 
 
 def assert_close(actual, expected):
@@ -148,6 +158,64 @@ def test_a_row_does_not_depend_on_the_row_count(case):
     whole = run(slice(None))
     for rows in (slice(0, 1), slice(1, None), slice(n_rows // 2, None)):
         assert torch.equal(run(rows), whole[rows])
+
+
+def run_norm(ops, x, weight, offset=1.0):
+    out = torch.empty_like(x)
+    ops.norm(x, weight, offset, EPS, out)
+    return out
+
+
+def run_gate_mul(ops, gate, up, is_gelu=True):
+    out = gate.clone()
+    ops.gate_mul(out, up, is_gelu)
+    return out
+
+
+@without_torch
+def test_norm(case):
+    x = case.random(5, 96) / 4
+    weight = case.random(96) / 4
+    for module, offset in (
+        (Gemma3RMSNorm(96, EPS), 1.0),
+        (Gemma4RMSNorm(96, EPS), 0.0),
+        (Gemma4RMSNorm(96, EPS, with_scale=False), 0.0),
+    ):
+        has_weight = hasattr(module, "weight")
+        if has_weight:
+            module.weight = torch.nn.Parameter(weight.float(), requires_grad=False)
+        actual = run_norm(case.ops, x, weight if has_weight else None, offset)
+        one_rounding = torch.finfo(case.dtype).eps / 2 + 1e-6
+        torch.testing.assert_close(actual.float(), module(x.float()), rtol=one_rounding, atol=1e-7)
+
+
+@without_torch
+@pytest.mark.parametrize("activation", [torch.nn.GELU("tanh"), torch.nn.SiLU()], ids=str)
+def test_gate_mul(case, activation):
+    gate = 4 * case.random(3, 1056)
+    up = case.random(3, 1056)
+    gate[0, :6] = torch.tensor([0, 100, -100, 1e4, -1e4, 1e-6])
+    actual = run_gate_mul(case.ops, gate, up, isinstance(activation, torch.nn.GELU))
+    assert_close(actual, activation(gate.float()) * up.float())
+
+
+@without_torch
+def test_a_row_of_a_module_depends_on_no_other_row_and_no_thread_count(case):
+    n_rows = 4 if case.kind == "interpreter" else 333
+    x = case.random(n_rows, 7 * 64)
+    weight = case.random(7 * 64)
+    x[0, 5] = torch.nan
+
+    def run(rows):
+        return run_norm(case.ops, x[rows], weight), run_gate_mul(case.ops, x[rows], x[rows])
+
+    torch.set_num_threads(1)
+    wholes = run(slice(None))
+    torch.set_num_threads(3)
+    for rows in (slice(1, 2), slice(1, None), slice(n_rows // 2, None)):
+        for part, whole in zip(run(rows), wholes, strict=True):
+            assert torch.equal(part, whole[rows])
+    assert all(whole[0].isnan().any() for whole in wholes)
 
 
 def test_quantize_rows(case):
@@ -264,9 +332,13 @@ def test_triton_compiles_each_kernel_once_for_all_row_counts(capability, monkeyp
         gpu.add_norm(x, x, weight, EPS)
         gpu.rotate(x.view(n_rows, 32, 128), 8, turn, turn, (weight, weight), EPS)
         gpu.silu_mul(x)
+        gpu.norm(x, weight, 1.0, EPS, x)
+        gpu.norm(x, None, 0.0, EPS, x)
+        gpu.gate_mul(x, x, is_gelu=True)
+        gpu.gate_mul(x, x, is_gelu=False)
         if capability >= 89:
             gpu.quantize_rows(x)
-    assert len(compiled) == (4 if capability >= 89 else 3), triton.__version__
+    assert len(compiled) == (8 if capability >= 89 else 7), triton.__version__
     for kernel in compiled.values():
         assert f".target sm_{capability}" in kernel.asm["ptx"]
         assert "ld.global.v4" in kernel.asm["ptx"]

@@ -1,7 +1,8 @@
-"""Kernels for the steps of a Llama-like layer between its matmuls and its attention.
+"""Kernels for the steps of a decoder layer between its matmuls and its attention.
 
-There are three implementations of `Kernels`: `triton` for GPUs, `native` (C++) for CPUs, and
-`torch` for any device and dtype. In each, a row's result does not depend on the other rows.
+There are three implementations of `Kernels`, for the fused layers: `triton` for GPUs, `native`
+(C++) for CPUs, and `torch` for any device and dtype. The first two also implement `ModuleOps`, for
+Transformers' layers. In each, a row's result does not depend on the other rows.
 
 Shape legend: T tokens, D hidden size, I intermediate size, H query heads, K key/value heads,
 S head size.
@@ -47,6 +48,21 @@ class Kernels(Protocol):
         """Return `x_TD` in FP8 and each row's float32 scale [T, 1]. Non-finite rows get NaN."""
 
 
+class ModuleOps(Protocol):
+    """The operations of a norm and a gated MLP. Each computes in float32, and rounds once."""
+
+    def can_process(self, x: Tensor, weight_D: Tensor | None) -> bool:
+        """Return whether `norm` supports the width and the dtypes of these arguments."""
+
+    def norm(
+        self, x_TD: Tensor, weight_D: Tensor | None, offset: float, eps: float, out_TD: Tensor
+    ) -> None:
+        """Write the RMS-normalized `x_TD`, times `offset + weight_D` if given, to `out_TD`."""
+
+    def gate_mul(self, gate_TI: Tensor, up_TI: Tensor, is_gelu: bool) -> None:
+        """Set `gate_TI` to its activation times `up_TI`. That is GELU's tanh form, or SiLU."""
+
+
 def list_supported_kernels(
     device: torch.device, dtype: torch.dtype, widths: Collection[int]
 ) -> list[str]:
@@ -76,3 +92,16 @@ def load_kernels(name: str, device: torch.device, dtype: torch.dtype) -> Kernels
     if name != "torch":
         raise ValueError(f"unknown layer kernels {name!r}; use triton, native or torch")
     return eager
+
+
+def load_module_ops(device: torch.device, dtype: torch.dtype) -> tuple[str, ModuleOps]:
+    """Return the name and the implementation of `ModuleOps` for a CPU or a GPU.
+
+    Raises:
+        RuntimeError: The kernels cannot be built on this machine.
+    """
+    if device.type == "cpu":
+        return "native", cpu.NativeKernels(dtype)
+    if reason := gpu.find_missing_requirement():
+        raise RuntimeError(reason)
+    return "triton", gpu

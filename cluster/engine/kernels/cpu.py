@@ -1,6 +1,6 @@
 """The `native` layer kernels for CPUs: Python bindings for `cpu.cpp` and `matmul.cpp`.
 
-They implement the `Kernels` protocol of this package.
+They implement the `Kernels` and `ModuleOps` protocols of this package.
 """
 
 from __future__ import annotations
@@ -108,6 +108,18 @@ class NativeKernels:
         out_TI = gate_up.new_empty(len(gate_up), gate_up.shape[1] // 2)
         self._call("silu_mul", gate_up, *out_TI.shape, out_TI)
         return out_TI
+
+    def can_process(self, x: Tensor, weight_D: Tensor | None) -> bool:
+        has_dtype = all(each is None or each.dtype is self._dtype for each in (x, weight_D))
+        return has_dtype and x.shape[-1] % ALIGNMENT == 0
+
+    def norm(
+        self, x_TD: Tensor, weight_D: Tensor | None, offset: float, eps: float, out_TD: Tensor
+    ) -> None:
+        self._call("norm", x_TD, weight_D, *x_TD.shape, float(offset), float(eps), out_TD)
+
+    def gate_mul(self, gate_TI: Tensor, up_TI: Tensor, is_gelu: bool) -> None:
+        self._call("gate_mul", gate_TI, up_TI, *gate_TI.shape, int(is_gelu))
 
     def _call(self, name: str, *arguments: Tensor | int | float | None) -> None:
         kernel = getattr(self._library, f"{name}_{_format_dtype(self._dtype)}")

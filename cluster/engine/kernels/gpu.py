@@ -1,4 +1,4 @@
-"""The GPU implementation of `Kernels`, which launches the Triton kernels in `gpu_triton.py`.
+"""`Kernels` and `ModuleOps` for GPUs, which launch the Triton kernels in `gpu_triton.py`.
 
 Block sizes depend only on the model's widths. There is no autotuning, because its choice would
 change the order of sums from one load to the next.
@@ -85,6 +85,27 @@ def quantize_rows(x_TD: Tensor) -> tuple[Tensor, Tensor]:
     arguments = x_TD, values_TD, scales_T1, FP8_MAX, MIN_SCALE
     launch("quantize_rows", (len(x_TD),), arguments, _build_row_constants(x_TD))
     return values_TD, scales_T1
+
+
+def can_process(x: Tensor, weight_D: Tensor | None) -> bool:
+    return x.dtype in DTYPES
+
+
+def norm(x_TD: Tensor, weight_D: Tensor | None, offset: float, eps: float, out_TD: Tensor) -> None:
+    arguments = x_TD, weight_D, out_TD, float(offset), float(eps)
+    launch("norm", (len(x_TD),), arguments, _build_row_constants(x_TD))
+
+
+def gate_mul(gate_TI: Tensor, up_TI: Tensor, is_gelu: bool) -> None:
+    n_rows, width = gate_TI.shape
+    constants = {
+        "IS_GELU": is_gelu,
+        "WIDTH": width,
+        "BLOCK": SILU_BLOCK,
+        "num_warps": _count_warps(SILU_BLOCK),
+    }
+    grid = n_rows, -(-width // SILU_BLOCK)
+    launch("gate_mul", grid, (gate_TI, up_TI), constants, in_place=True)
 
 
 def launch(

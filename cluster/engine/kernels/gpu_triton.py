@@ -78,6 +78,31 @@ def silu_mul(gate_up, out, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
 
 
 @triton.jit
+def norm(x, weight, out, offset, eps, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
+    columns = tl.arange(0, BLOCK)
+    inside = columns < WIDTH
+    at = tl.program_id(0).to(tl.int64) * WIDTH + columns
+    row = tl.load(x + at, inside, 0.0).to(tl.float32)
+    normed = row * tl.rsqrt(tl.sum(row * row, 0) / WIDTH + eps)
+    if weight is not None:
+        normed *= offset + tl.load(weight + columns, inside, 0.0).to(tl.float32)
+    tl.store(out + at, normed.to(out.dtype.element_ty), inside)
+
+
+@triton.jit
+def gate_mul(gate, up, IS_GELU: tl.constexpr, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
+    columns = tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
+    inside = columns < WIDTH
+    at = tl.program_id(0).to(tl.int64) * WIDTH + columns
+    x = tl.load(gate + at, inside, 0.0).to(tl.float32)
+    logit = x
+    if IS_GELU:
+        logit = 1.5957691216057308 * x * (1.0 + 0.044715 * x * x)
+    product = x / (1.0 + tl.exp(-logit)) * tl.load(up + at, inside, 0.0).to(tl.float32)
+    tl.store(gate + at, product.to(gate.dtype.element_ty), inside)
+
+
+@triton.jit
 def quantize_rows(x, values, scales, largest, min_scale, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
     index = tl.program_id(0).to(tl.int64)
     columns = tl.arange(0, BLOCK)

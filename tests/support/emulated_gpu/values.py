@@ -85,12 +85,24 @@ def silu_mul(gate_up, out, **_):
     out.copy_(gate / (1 + torch.exp(-gate)) * up)
 
 
+def norm(x, weight, out, offset, eps, **_):
+    out.copy_(normalize(x.double(), 1 if weight is None else offset + weight.double(), eps))
+
+
+def gate_mul(gate, up, IS_GELU, **_):
+    x = gate.double()
+    activated = torch.nn.functional.gelu(x, approximate="tanh") if IS_GELU else x * x.sigmoid()
+    gate.copy_(activated * up)
+
+
 def quantize_rows(x, values, scales, largest, min_scale, **_):
     scales.copy_((x.float().abs().amax(-1, keepdim=True) / largest).clamp(min=min_scale))
     values.copy_(x.float() / scales)
 
 
-TRITON_KERNELS = {each.__name__: each for each in (add_norm, rotate, silu_mul, quantize_rows)}
+TRITON_KERNELS = {
+    each.__name__: each for each in (add_norm, rotate, silu_mul, norm, gate_mul, quantize_rows)
+}
 
 
 class Values(TorchDispatchMode):
