@@ -168,10 +168,6 @@ def compile_layers(module: Any, backend: Any = "inductor") -> None:
     `module` must use this package's packed attention. Compiling speeds up the architectures that
     `llama_layers` has no fused kernels for. The graph breaks at attention, all layers share the
     code compiled for the first, and row counts are dynamic.
-
-    On one core of an AMD EPYC (Zen 5), with four layers of width 512 and 1,905 tokens, uncompiled
-    layers took 1.21 times the CPU time for Gemma-2 and 1.12 times for Phi-3 in bfloat16, and 1.08
-    times for Llama in float32. The first compiled run took 44 to 79 s.
     """
     registry: Any = AttentionInterface
     attention = registry()[IMPLEMENTATION]
