@@ -10,15 +10,18 @@ lack of memory is reported as such, and never switches a FlashAttention version 
 | scan of recurrent layers | native or fla, torch, Transformers without packing |
 | attention | FlashAttention 3 or 4, `varlen` or `tiled`, `eager`, Transformers without packing |
 | layers | fused with Triton or native kernels, fused in plain torch, Transformers' layers |
+| norms and MLPs in Transformers' layers | Triton or native kernels, Transformers' modules |
 | batch invariance | shared prefixes, no shared prefixes, one conversation per forward pass |
 | compilation, CUDA graphs | on if configured, off |
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 
 import torch
+from torch import nn
 
 from cluster.config import EngineConfig, Layers
 from cluster.engine import progress, self_checks
@@ -32,11 +35,19 @@ from cluster.engine.invariance import (
     has_experts,
     transpose_weights,
 )
+from cluster.engine.kernels import load_module_ops
 from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.compiled import compile_layers, has_compiler, uncompile_layers
 from cluster.engine.model.llama_layers import build_fused_layers, list_kernel_choices
 from cluster.engine.model.merged_linear import NativeLinear
 from cluster.engine.model.model import PackedRewardModel
+from cluster.engine.model.module_kernels import (
+    Forward,
+    ModuleKernels,
+    build_forward,
+    get_width,
+    list_supported_modules,
+)
 from cluster.engine.out_of_memory import NO_MEMORY_TO_CHECK, is_out_of_memory, run_if_it_fits
 from cluster.engine.padding import round_up_to_bucket
 from cluster.engine.recurrence.layers import list_scan_choices
@@ -61,9 +72,12 @@ class ExecutionPlan:
     cuda_graph_rows: int
     fallbacks: tuple[str, ...]
     scan: str | None = None
+    module_kernels: str | None = None
 
     def __str__(self) -> str:
         parts = [f"{self.layers} layers", f"{self.attention} attention"]
+        if self.module_kernels:
+            parts[0] += f" with {self.module_kernels}"
         if self.scan:
             parts.append(f"{self.scan} scan")
         parts.append("prefix sharing" if self.shares_prefixes else "no prefix sharing")
@@ -105,6 +119,7 @@ def select_execution_plan(
         cuda_graph_rows=max(model.graphs, default=0),
         fallbacks=tuple(model.fallbacks),
         scan=model.scan,
+        module_kernels=str(model.module_kernels) if model.module_kernels else None,
     )
 
 
@@ -255,6 +270,7 @@ def configure_layers(model: PackedRewardModel, max_rows: int, layers: Layers = "
         return
     if layers == "auto":
         _fuse_layers(model, list_kernel_choices(model.module))
+        _select_module_kernels(model)
     if model.device.type == "cpu" and model.fused_layers is None:
         transpose_weights(model.module.base_model)
     fused = model.fused_layers
@@ -281,6 +297,33 @@ def _fuse_layers(model: PackedRewardModel, choices: list[str]) -> None:
                 return
             reason = self_checks.summarize_error(error)
         model.record_fallback(f"The fused layers with {kernels} kernels are not used: {reason}")
+
+
+def _select_module_kernels(model: PackedRewardModel) -> None:
+    """Give our kernels each kind of norm and MLP for which they pass the self-check."""
+    model.module_kernels = None
+    device, dtype = model.device, model.dtype
+    kinds = defaultdict(list)
+    for part in list_supported_modules(model.module, device, dtype):
+        kinds[type(part).__name__, get_width(part)].append(part)
+    if not kinds:
+        return
+    forwards: dict[nn.Module, Forward] = {}
+    try:
+        name, ops = load_module_ops(device, dtype)
+        for (kind, _), parts in kinds.items():
+            if self_checks.is_module_kernel_accurate(parts[0], device, dtype):
+                forwards |= {part: build_forward(part, ops) for part in parts}
+            else:
+                reason = "its output differs from Transformers'"
+                model.record_fallback(f"The {name} kernel of {kind} is not used: {reason}")
+    except Exception as error:  # Compilers and drivers raise many types.
+        reason = (
+            NO_MEMORY_TO_CHECK if is_out_of_memory(error) else self_checks.summarize_error(error)
+        )
+        model.record_fallback(f"The kernels for norms and MLPs are not used: {reason}")
+        return
+    model.module_kernels = ModuleKernels(name, forwards) if forwards else None
 
 
 def _select_row_sizes(model: PackedRewardModel, max_rows: int) -> None:
@@ -381,6 +424,12 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
             )
             _fuse_layers(model, ["torch"])
             _select_row_sizes(model, model.row_sizes[-1])
+        elif model.module_kernels is not None:
+            model.record_fallback(
+                f"The {model.module_kernels} are not batch-invariant on this device; trying "
+                "Transformers' modules"
+            )
+            model.module_kernels = None
         else:
             _disable_batching(model, "the batch invariance self-check failed on this device")
 

@@ -29,6 +29,7 @@ def _describe_hardware(model: PackedRewardModel) -> str:
         parts += [f"{model.n_devices} processes"] if model.n_devices > 1 else []
         parts.append(f"{torch.get_num_threads()} threads")
     parts += [f"{model.fused_layers.kernels} layers"] if model.fused_layers else []
+    parts += [str(model.module_kernels)] if model.module_kernels else []
     if model.fused_layers and isinstance(model.fused_layers.list_matmuls()[0], NativeLinear):
         parts.append("native matmul")
     return ", ".join(parts)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 from safetensors.torch import load_file
-from support.architectures import DELTA_NET, save_random
+from support.architectures import DELTA_NET, GEMMA3, save_random, with_random_norms
 from support.checkpoints import changed, save_adapter
 from support.emulated_gpu.full_size import list_fallbacks
 from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unrelated
@@ -49,14 +49,23 @@ def test_cache_hits_cascades_and_pieces_change_no_reward(random_checkpoint, monk
 
 
 @pytest.mark.parametrize("graph_rows", [0, 512])
-def test_a_hybrid_has_the_same_rewards_with_cache_hits_and_graphs(tmp_path, graph_rows):
-    save_random(tmp_path, "Qwen3_5TextConfig", DELTA_NET)
+@pytest.mark.parametrize(
+    "family", [("Qwen3_5TextConfig", DELTA_NET), ("Gemma3TextConfig", GEMMA3)], ids=lambda x: x[0]
+)
+def test_module_kernels_give_the_same_rewards_with_cache_hits_graphs_and_sleep(
+    tmp_path, family, graph_rows
+):
+    with_random_norms(save_random(tmp_path, *family))
     engine = load_engine(tmp_path, **SETTINGS, cuda_graph_rows=graph_rows)
+    assert "with triton norms and MLPs" in engine.info.execution_plan
     assert list_fallbacks(engine.info) == []
     misses = rewards(engine, CHATS)
     assert misses == expected(tmp_path)
     assert alone(engine, CHATS) == misses
     assert engine.prompt_stats.hits == len(CHATS)
+    engine.sleep()
+    engine.wake()
+    assert rewards(engine, CHATS) == misses
 
 
 def test_a_chat_beyond_the_token_budget_keeps_its_bits(random_checkpoint):

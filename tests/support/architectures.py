@@ -3,6 +3,7 @@
 import numpy as np
 import torch
 import transformers
+from safetensors.torch import load_file, save_file
 from support.scoring import alone, forwards, load_engine, rewards
 from transformers import (
     AutoModelForCausalLM,
@@ -32,6 +33,7 @@ DELTA_NET = {
     "linear_num_value_heads": 4,
     "layer_types": ["linear_attention", "full_attention"],
 }
+GEMMA3 = {"head_dim": 32, "sliding_window": 32, "query_pre_attn_scalar": 32}
 GEMMA4 = {
     "head_dim": 16,
     "global_head_dim": 32,
@@ -97,6 +99,19 @@ def adjust_initial_weights(model):
         elif type(part).__name__ in UNSCALED_ATTENTION:
             part.q_norm.weight.fill_(part.head_dim**-0.5)
     return model
+
+
+def with_random_norms(folder, seed=0):
+    """Vary the norms' weights in a checkpoint. Equal ones would hide how a kernel applies them."""
+    generator = torch.Generator().manual_seed(seed)
+    path = folder / "model.safetensors"
+    weights = {name: tensor.clone() for name, tensor in load_file(path).items()}
+    for name, weight in weights.items():
+        if name.endswith("norm.weight"):
+            scale = weight.abs().mean() or 1.0
+            weight += 0.2 * scale * torch.randn(weight.shape, generator=generator)
+    save_file(weights, path, {"format": "pt"})
+    return folder
 
 
 def chats(longest):

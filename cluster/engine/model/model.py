@@ -39,6 +39,7 @@ from cluster.engine.invariance import RowProbe, list_linear_layers
 from cluster.engine.loading.loading import load_adapter_on_shared_base, load_module
 from cluster.engine.model.compiled import ForwardGraph
 from cluster.engine.model.llama_layers import LlamaLayers
+from cluster.engine.model.module_kernels import ModuleKernels
 from cluster.engine.model.rope_scaling import reset_dynamic_scaling
 from cluster.engine.packing import Batch
 from cluster.engine.padding import pad_rows, round_up_to_bucket, split_matmuls
@@ -78,6 +79,7 @@ class PackedRewardModel(nn.Module):
             is left after loading.
         fused_layers: This package's faster implementation of the decoder layers, or None if the
             Transformers layers run.
+        module_kernels: The kernels that run the norms and MLPs of the Transformers layers, or None.
         max_unpadded_rows: Without bucket sizes, the most tokens that a row-wise step of the fused
             layers processes at once, or 0 for all. Otherwise that is the largest bucket size.
         graphs: The captured CUDA graphs, by bucket size.
@@ -117,6 +119,7 @@ class PackedRewardModel(nn.Module):
         self.row_sizes: tuple[int, ...] = ()
         self.row_probe: RowProbe | None = None
         self.fused_layers: LlamaLayers | None = None
+        self.module_kernels: ModuleKernels | None = None
         self.max_unpadded_rows = 0
         self.graphs: Mapping[int, ForwardGraph] = {}
         self.recurrent_layers = list_recurrent_layers(module)
@@ -208,6 +211,7 @@ class PackedRewardModel(nn.Module):
         self.numerics = "reference"
         self.row_sizes = ()
         self.fused_layers = None
+        self.module_kernels = None
         self.scan = None
         self.graphs = {}
         self.shares_prefixes = False
@@ -324,7 +328,11 @@ class PackedRewardModel(nn.Module):
         """Run the decoder, and return the hidden states [T, D] of all tokens after its norm."""
         if self.fused_layers is not None and not torch.is_grad_enabled():
             return self.fused_layers.compute_hidden(ids_T, positions_T, attend)
-        with route_to_attention(self.recurrent_layers if self.scan else (), attend):
+        with ExitStack() as stack:
+            if self.scan:
+                stack.enter_context(route_to_attention(self.recurrent_layers, attend))
+            if self.module_kernels is not None and not torch.is_grad_enabled():
+                stack.enter_context(self.module_kernels.activate())
             output = self.module.base_model(
                 input_ids=ids_T[None],
                 position_ids=positions_T[None],

@@ -3,8 +3,8 @@
 Each check runs a few "trial" conversations of random token ids with and without the optimization.
 It compares hidden states and not just rewards, whose rounding could hide a fault.
 
-- Packing, fused layers, attention and scans must agree with a float32 computation, and compiled
-  layers with the uncompiled ones, within rounding.
+- Packing, fused layers, module kernels, attention and scans must agree with a float32 computation,
+  and compiled layers with the uncompiled ones, within rounding.
 - The checks of batch invariance and of CUDA graphs are bitwise, and in `invariant` so is that of
   the prefix cache.
 - Each row and column of a test FP8 matmul is compared with float32.
@@ -22,6 +22,7 @@ from cluster.engine.self_checks.cuda_graphs import (
     list_graph_sizes,
 )
 from cluster.engine.self_checks.fused_layers import are_fused_layers_accurate
+from cluster.engine.self_checks.module_kernels import is_module_kernel_accurate
 from cluster.engine.self_checks.packing import (
     check_packing,
     require_transformers_forward,
@@ -54,6 +55,7 @@ __all__ = [
     "enable_cuda_graphs",
     "is_attention_accurate",
     "is_batch_invariant",
+    "is_module_kernel_accurate",
     "is_scan_accurate",
     "limit_layers",
     "list_graph_sizes",

@@ -1,0 +1,134 @@
+"""Kernels for the norms and gated MLPs of Gemma and Qwen3.5 models, in Transformers' own layers.
+
+The modules are not modified: the packed pass replaces their `forward` while it runs, so a copy of
+the model runs Transformers' code. Weights are read on each call, and therefore follow updates.
+
+Shape legend: R rows (tokens, or their heads), D a norm's width, I intermediate size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from cluster.engine.checkpoint.formats import get_text_model
+from cluster.engine.fp8 import find_fp8_layers
+from cluster.engine.kernels import ModuleOps, cpu, gpu
+from cluster.engine.padding import replace_forwards
+
+Forward = Callable[[Tensor], Tensor]
+
+NORM_OFFSETS = {
+    "Gemma2RMSNorm": 1.0,
+    "Gemma3RMSNorm": 1.0,
+    "Gemma4RMSNorm": 0.0,
+    "Gemma4UnifiedRMSNorm": 0.0,
+    "Qwen3_5RMSNorm": 1.0,
+    "Qwen3_5MoeRMSNorm": 1.0,
+    "Qwen3NextRMSNorm": 1.0,
+}
+"""By class, what a norm adds to its weight before it multiplies by it."""
+MLP_CLASSES = (
+    "Gemma2MLP",
+    "Gemma3MLP",
+    "Gemma4TextMLP",
+    "Gemma4UnifiedTextMLP",
+    "Qwen3_5MLP",
+    "Qwen3_5MoeMLP",
+    "Qwen3NextMLP",
+)
+IS_GELU = {"gelu_pytorch_tanh": True, "silu": False}
+"""The supported activations, by their names in a model's config."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModuleKernels:
+    """The kernels called `name`, and the `forward` that each supported module gets from them."""
+
+    name: str
+    forwards: dict[nn.Module, Forward]
+
+    def __str__(self) -> str:
+        kinds = {"norms" if is_norm(part) else "MLPs" for part in self.forwards}
+        return f"{self.name} {' and '.join(sorted(kinds, reverse=True))}"
+
+    def activate(self) -> AbstractContextManager[None]:
+        """Within the `with` block, run the modules in these kernels."""
+        return replace_forwards(self.forwards)
+
+
+def list_supported_modules(module: Any, device: torch.device, dtype: torch.dtype) -> list[Any]:
+    """Return the norms and MLPs of the text layers of `module` that the kernels can run."""
+    parts = list(get_text_model(module).modules())
+    is_adapter = any(hasattr(part, "base_layer") for part in parts)
+    if is_adapter or find_fp8_layers(module):
+        return []
+    known = [part for part in parts if is_norm(part) or _is_supported_mlp(part)]
+    if device.type == "cuda":
+        return known if dtype in gpu.DTYPES else []
+    if device.type != "cpu":
+        return []
+    return [part for part in known if cpu.supports(dtype, [get_width(part) or cpu.ALIGNMENT])]
+
+
+def build_forward(part: Any, ops: ModuleOps) -> Forward:
+    """Return a `forward` that runs the supported module `part` in `ops`."""
+    if is_norm(part):
+        return partial(_run_norm, ops, part, NORM_OFFSETS[type(part).__name__])
+    return partial(_run_mlp, ops, part, IS_GELU[_get_activation(part)])
+
+
+def is_norm(part: nn.Module) -> bool:
+    return type(part).__name__ in NORM_OFFSETS
+
+
+def get_width(part: Any) -> int | None:
+    """Return the width of the rows that the kernel of `part` gets. A bare norm does not know it."""
+    if not is_norm(part):
+        return int(part.down_proj.in_features)
+    return len(part.weight) if hasattr(part, "weight") else None
+
+
+def _is_supported_mlp(part: Any) -> bool:
+    return type(part).__name__ in MLP_CLASSES and _get_activation(part) in IS_GELU
+
+
+def _get_activation(mlp: Any) -> str:
+    is_gemma = type(mlp).__name__.startswith("Gemma")
+    return str(mlp.config.hidden_activation if is_gemma else mlp.config.hidden_act)
+
+
+def _run_norm(ops: ModuleOps, norm: Any, offset: float, x: Tensor) -> Tensor:
+    weight_D = getattr(norm, "weight", None)
+    if not ops.can_process(x, weight_D):
+        own: Tensor = type(norm).forward(norm, x)
+        return own
+    # Queries and keys arrive transposed. Their rows are processed in the order of memory.
+    out = torch.empty_like(x)
+    if out.stride() != x.stride() or x.stride(-1) != 1:
+        x = x.contiguous()
+        out = torch.empty_like(x)
+    eps = norm.eps if hasattr(norm, "eps") else norm.variance_epsilon
+    ops.norm(_view_rows(x), weight_D, offset, eps, _view_rows(out))
+    return out
+
+
+def _run_mlp(ops: ModuleOps, mlp: Any, is_gelu: bool, x: Tensor) -> Tensor:
+    gate = mlp.gate_proj(x)
+    up = mlp.up_proj(x)
+    ops.gate_mul(gate.view(-1, gate.shape[-1]), up.view(-1, up.shape[-1]), is_gelu)
+    del up
+    out: Tensor = mlp.down_proj(gate)
+    return out
+
+
+def _view_rows(x: Tensor) -> Tensor:
+    """View `x`, which has no gaps in memory, as a matrix [R, D]."""
+    width = x.shape[-1]
+    return x.as_strided((x.numel() // width, width), (width, 1))
