@@ -2,19 +2,17 @@
 
 import asyncio
 import json
-import re
 import shutil
 import sys
 
 import httpx
-import psutil
 import pytest
 import yaml
 from safetensors.torch import load_file, save_file
 from support.heads import PLAIN, save_family
 from support.hosted import RECIPES, HostedJudge
 from support.scoring import load_engine
-from support.serve_command import python, run, started
+from support.serve_command import find_ray_address, python, run, started
 from support.serving import TEST_TIMEOUT_S, until
 from transformers import AutoTokenizer
 
@@ -51,16 +49,6 @@ def write_config(folder, model, port, **judge_settings):
     path = folder / "config.yaml"
     path.write_text(yaml.safe_dump(config))
     return path
-
-
-def find_ray_address(folder):
-    """Return the address of the cluster whose files are in `folder`. Other tests run theirs."""
-    commands = (" ".join(each.info["cmdline"] or ()) for each in psutil.process_iter(["cmdline"]))
-    return next(
-        found[1]
-        for c in commands
-        if folder in c and (found := re.search(r"--gcs-address=(\S+)", c))
-    )
 
 
 def test_both_clients_get_the_verdicts_of_an_engine_in_this_process(model, lone_env, tmp_path):

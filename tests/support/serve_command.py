@@ -1,6 +1,7 @@
 """Runs commands as a user does: in a new process and home folder, with Ray token auth."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -47,6 +48,16 @@ def own_environment(folder):
         env[THROUGHPUT] = os.environ[THROUGHPUT]
     (folder / "tmp").mkdir(exist_ok=True)
     return env | {"HOME": offline_home(folder), "TMPDIR": str(folder / "tmp"), "RAY_TMPDIR": "/tmp"}
+
+
+def find_ray_address(folder):
+    """Return the address of the cluster whose files are in `folder`. Other tests run theirs."""
+    commands = (" ".join(each.info["cmdline"] or ()) for each in psutil.process_iter(["cmdline"]))
+    return next(
+        found[1]
+        for c in commands
+        if folder in c and (found := re.search(r"--gcs-address=(\S+)", c))
+    )
 
 
 def describe(program):
