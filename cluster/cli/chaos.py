@@ -102,8 +102,8 @@ def _print_outcome(outcome: Outcome, console: Console) -> None:
     )
     console.print(
         f"Checked {ledger.n_composite:,} composite rewards from {len(ledger.revisions)} model "
-        f"revisions; {ledger.n_substituted:,} of the rewards were expected to use a fallback "
-        "value (`if_failed`), because the test makes one of their components fail on purpose."
+        f"revisions; {ledger.n_substituted:,} of the rewards were expected to use a substitute "
+        "(`if_failed`), because the test makes one of their components fail on purpose."
     )
     n = ledger.n_violations
     console.print(
