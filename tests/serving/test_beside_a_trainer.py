@@ -126,18 +126,22 @@ def test_http_sleep_routes_match_vllm_and_errors_mention_sleep(trainer, http):
     assert http.post("/sleep?level=2").status_code == http.get("/readyz").status_code == 200
     assert http.get("/is_sleeping").json() == {"is_sleeping": True}
 
-    waiting = trainer.client.score.remote([[7] * 1900])
-    check_waiting([waiting])
+    filling = {"conversations": [{"ids": [7] * 1900}]}
     long = {"conversations": [{"ids": [i] * 300} for i in range(1, 5)]}
     late = {"conversations": [{"ids": [5]}], "deadline_s": 0.2}
-    for body, code in ((long, "overloaded"), (late, "deadline_exceeded")):
-        error = http.post("/v1/score", json=body).json()["results"][0]["error"]
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(http.post, "/v1/score", json=filling)
+        until(lambda: snapshot(APP).queue.queued_items > 0)
+        responses = [http.post("/v1/score", json=body) for body in (long, late)]
+        assert not waiting.done()
+        assert http.post("/wake_up").status_code == 200
+
+    for response, code in zip(responses, ("overloaded", "deadline_exceeded"), strict=True):
+        error = response.json()["results"][0]["error"]
         assert error["code"] == code
         assert "the application is asleep" in error["message"]
-
-    assert http.post("/wake_up").status_code == 200
     assert http.get("/is_sleeping").json() == {"is_sleeping": False}
-    assert ray.get(waiting)[0].revision in revisions()
+    assert waiting.result().json()["revision"] in revisions()
 
 
 def test_new_weights_serve_from_the_next_batch_on_and_after_a_restart(trainer, ledger):
