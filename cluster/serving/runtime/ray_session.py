@@ -237,7 +237,8 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
         ray.shutdown()
         if isinstance(error, ConfigError):
             raise
-        has_uv_hook = UV_VARIABLE in os.environ and UV_SWITCH not in os.environ
+        is_hook_on = os.environ.get(UV_SWITCH, "1").lower() in ("1", "true")
+        has_uv_hook = is_hook_on and UV_VARIABLE in os.environ
         advice = f"; {UV_ADVICE}" if allow_remote and has_uv_hook else ""
         raise NotReady(
             f"Ray failed to start on this machine: {get_first_line(error).rstrip('.')}. Its logs "

@@ -190,7 +190,7 @@ def _extract_rewards(
 ) -> list[float]:
     """Return the reward of each result, or `substitute` for a failed sample.
 
-    The fallback is only for failures that the sample itself caused, such as being too long.
+    The substitute is only for failures that the sample itself caused, such as being too long.
 
     Raises:
         RewardError: A sample failed, and `substitute` is None, or the sample did not cause the
