@@ -129,10 +129,10 @@ class EngineConfig(Stored):
     `gpu_memory_utilization`. 0 disables the cache, as does `numerics: reference`."""
     layers: Layers = "auto"
     """The implementation of the decoder layers. `auto` uses this package's fused implementation for
-    Llama, Mistral, Qwen2 and Qwen3, and Transformers' layers otherwise. In those of Gemma 2 to 4,
-    Qwen3.5 and Qwen3-Next, it runs the norms and MLPs in this package's kernels. `model` always
-    uses Transformers' layers as they are. `compiled` runs them through torch.compile, which slows
-    down startup. This setting is ignored with `numerics: reference`."""
+    Llama, Mistral, Qwen2 and Qwen3, and Transformers' layers otherwise. For Gemma 2, 3 and 4,
+    Qwen3.5 and Qwen3-Next, it also runs the norms and MLPs in this package's kernels. `model`
+    always uses Transformers' layers as they are. `compiled` runs Transformers' layers through
+    torch.compile, which slows down startup. This setting is ignored with `numerics: reference`."""
     cuda_graph_rows: Annotated[int, Interval(ge=0, le=2048)] = 0
     """The largest forward pass, in tokens, that runs as a CUDA graph, which saves kernel launch
     time on small batches. One graph is captured at load for every 256 tokens; 512 suits an 8B model

@@ -17,8 +17,8 @@ lack of memory is reported as such, and never switches a FlashAttention version 
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import nn
@@ -45,7 +45,7 @@ from cluster.engine.model.module_kernels import (
     Forward,
     ModuleKernels,
     build_forward,
-    get_width,
+    group_by_kind,
     list_supported_modules,
 )
 from cluster.engine.out_of_memory import NO_MEMORY_TO_CHECK, is_out_of_memory, run_if_it_fits
@@ -303,16 +303,15 @@ def _select_module_kernels(model: PackedRewardModel) -> None:
     """Give our kernels each kind of norm and MLP for which they pass the self-check."""
     model.module_kernels = None
     device, dtype = model.device, model.dtype
-    kinds = defaultdict(list)
-    for part in list_supported_modules(model.module, device, dtype):
-        kinds[type(part).__name__, get_width(part)].append(part)
+    kinds = group_by_kind(list_supported_modules(model.module, device, dtype))
     if not kinds:
         return
     forwards: dict[nn.Module, Forward] = {}
     try:
         name, ops = load_module_ops(device, dtype)
-        for (kind, _), parts in kinds.items():
-            if self_checks.is_module_kernel_accurate(parts[0], device, dtype):
+        for kind, parts, widths in kinds:
+            check = partial(self_checks.is_module_kernel_accurate, parts[0])
+            if all(check(width, device, dtype) for width in widths):
                 forwards |= {part: build_forward(part, ops) for part in parts}
             else:
                 reason = "its output differs from Transformers'"
@@ -424,14 +423,23 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
             )
             _fuse_layers(model, ["torch"])
             _select_row_sizes(model, model.row_sizes[-1])
-        elif model.module_kernels is not None:
-            model.record_fallback(
-                f"The {model.module_kernels} are not batch-invariant on this device; trying "
-                "Transformers' modules"
-            )
-            model.module_kernels = None
+        elif _drop_module_kernels_if_at_fault(model, max_tokens):
+            return
         else:
             _disable_batching(model, "the batch invariance self-check failed on this device")
+
+
+def _drop_module_kernels_if_at_fault(model: PackedRewardModel, max_tokens: int) -> bool:
+    """Remove the module kernels and return True, if the model is batch-invariant without them."""
+    kernels = model.module_kernels
+    if kernels is None:
+        return False
+    model.module_kernels = None
+    if not run_if_it_fits(self_checks.is_batch_invariant, model, max_tokens):
+        model.module_kernels = kernels
+        return False
+    model.record_fallback(f"The {kernels} are not used: they are not batch-invariant here")
+    return True
 
 
 def _halve_row_sizes(model: PackedRewardModel) -> None:

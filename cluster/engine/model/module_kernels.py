@@ -1,13 +1,15 @@
 """Kernels for the norms and gated MLPs of Gemma and Qwen3.5 models, in Transformers' own layers.
 
-The modules are not modified: the packed pass replaces their `forward` while it runs, so a copy of
-the model runs Transformers' code. Weights are read on each call, and therefore follow updates.
+The modules are not modified: the packed pass replaces their `forward` while it runs, so a copy that
+is made between passes runs Transformers' code. Weights are read on each call, so they follow
+updates.
 
 Shape legend: R rows (tokens, or their heads), D a norm's width, I intermediate size.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -65,16 +67,31 @@ class ModuleKernels:
 
 def list_supported_modules(module: Any, device: torch.device, dtype: torch.dtype) -> list[Any]:
     """Return the norms and MLPs of the text layers of `module` that the kernels can run."""
-    parts = list(get_text_model(module).modules())
-    is_adapter = any(hasattr(part, "base_layer") for part in parts)
+    is_adapter = any(hasattr(part, "base_layer") for part in module.modules())
     if is_adapter or find_fp8_layers(module):
         return []
-    known = [part for part in parts if is_norm(part) or _is_supported_mlp(part)]
+    known = [part for part in get_text_model(module).modules() if _is_known(part)]
     if device.type == "cuda":
         return known if dtype in gpu.DTYPES else []
     if device.type != "cpu":
         return []
-    return [part for part in known if cpu.supports(dtype, [get_width(part) or cpu.ALIGNMENT])]
+    return [part for part in known if cpu.supports(dtype, _list_known_widths(part))]
+
+
+def group_by_kind(parts: list[Any]) -> list[tuple[str, list[Any], list[int]]]:
+    """Group modules by class and width, and return each group's class, modules and row widths.
+
+    A norm without a weight does not know its width, which is that of some other norm.
+    """
+    groups = defaultdict(list)
+    for part in parts:
+        groups[type(part).__name__, _get_width(part)].append(part)
+    norm_widths = [width for name, width in groups if width and name in NORM_OFFSETS]
+    return [
+        (name, members, [width] if width else norm_widths)
+        for (name, width), members in groups.items()
+        if width or norm_widths
+    ]
 
 
 def build_forward(part: Any, ops: ModuleOps) -> Forward:
@@ -88,15 +105,23 @@ def is_norm(part: nn.Module) -> bool:
     return type(part).__name__ in NORM_OFFSETS
 
 
-def get_width(part: Any) -> int | None:
-    """Return the width of the rows that the kernel of `part` gets. A bare norm does not know it."""
+def _get_width(part: Any) -> int | None:
+    """Return the width of the rows of a norm or an MLP, or None for a norm without a weight."""
     if not is_norm(part):
         return int(part.down_proj.in_features)
     return len(part.weight) if hasattr(part, "weight") else None
 
 
-def _is_supported_mlp(part: Any) -> bool:
-    return type(part).__name__ in MLP_CLASSES and _get_activation(part) in IS_GELU
+def _list_known_widths(part: Any) -> list[int]:
+    width = _get_width(part)
+    return [] if width is None else [width]  # `_run_norm` tests an unknown one on each call.
+
+
+def _is_known(part: Any) -> bool:
+    kind = type(part)
+    if not kind.__module__.startswith("transformers.models."):  # Remote code may reuse a name.
+        return False
+    return is_norm(part) or (kind.__name__ in MLP_CLASSES and _get_activation(part) in IS_GELU)
 
 
 def _get_activation(mlp: Any) -> str:
@@ -111,9 +136,11 @@ def _run_norm(ops: ModuleOps, norm: Any, offset: float, x: Tensor) -> Tensor:
         return own
     # Queries and keys arrive transposed. Their rows are processed in the order of memory.
     out = torch.empty_like(x)
-    if out.stride() != x.stride() or x.stride(-1) != 1:
+    has_gaps = out.stride() != x.stride()  # Otherwise, `empty_like` keeps the strides.
+    if has_gaps or x.stride(-1) != 1:
         x = x.contiguous()
         out = torch.empty_like(x)
+    # Newer versions of Transformers have renamed Gemma 4's.
     eps = norm.eps if hasattr(norm, "eps") else norm.variance_epsilon
     ops.norm(_view_rows(x), weight_D, offset, eps, _view_rows(out))
     return out

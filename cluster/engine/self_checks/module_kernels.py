@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import copy
 import math
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from cluster.engine.kernels import load_module_ops
-from cluster.engine.model.module_kernels import build_forward, get_width, is_norm
+from cluster.engine.model.module_kernels import Forward, build_forward, is_norm
 from cluster.engine.self_checks.fused_layers import LAYERS_NOISE
 from cluster.engine.self_checks.trials import (
     MAX_RELATIVE_ERROR,
@@ -24,22 +25,37 @@ from cluster.engine.self_checks.trials import (
     measure_relative_error,
 )
 
-N_ROWS = 16
-SMALL_WIDTH = 64
-"""The hidden size of an MLP's stand-in, and the width of a norm without a weight."""
+N_TOKENS = 16
+N_HEADS = 3
+MLP_HIDDEN_SIZE = 64
+
+Layout = Callable[[Tensor], Tensor]
+NORM_LAYOUTS: tuple[Layout, ...] = (
+    lambda x: x,
+    lambda x: x.transpose(1, 2),
+    lambda x: x[:, :, 1:],
+)
+"""The views in which a norm gets its input [1, tokens, heads, width]: whole, transposed like
+Gemma's queries, and with gaps like Qwen3.5's."""
 
 
 @disable_tf32()
 @torch.inference_mode()
-def is_module_kernel_accurate(part: Any, device: torch.device, dtype: torch.dtype) -> bool:
-    """Return whether the kernel of the norm or MLP `part` is as accurate as its own `forward`."""
-    stand_in, x = _build_stand_in(part, device, dtype)
-    truth = stand_in(x)
+def is_module_kernel_accurate(
+    part: Any, width: int, device: torch.device, dtype: torch.dtype
+) -> bool:
+    """Return whether the kernel of `part` is as accurate as its `forward` on rows of `width`."""
+    stand_in, x = _build_stand_in(part, width, device, dtype)
+    layouts = NORM_LAYOUTS if is_norm(part) else NORM_LAYOUTS[:1]
+
+    def run(forward: Forward, x: Tensor) -> Tensor:
+        return torch.cat([forward(layout(x)).flatten(0, -2) for layout in layouts])
 
     def measure_kernel_error(x: Tensor) -> float:
         _, ops = load_module_ops(device, x.dtype)
-        return measure_relative_error(build_forward(stand_in, ops)(x), truth)
+        return measure_relative_error(run(build_forward(stand_in, ops), x), truth)
 
+    truth = run(stand_in, x)
     if measure_kernel_error(x) > MAX_RELATIVE_ERROR[torch.float32]:
         return False
     if dtype is torch.float32:
@@ -47,34 +63,37 @@ def is_module_kernel_accurate(part: Any, device: torch.device, dtype: torch.dtyp
     for weight in stand_in.parameters():
         weight.data = weight.data.to(dtype)
     x = x.to(dtype)
-    baseline = measure_relative_error(stand_in(x), truth)
+    baseline = measure_relative_error(run(stand_in, x), truth)
     return measure_kernel_error(x) <= 2 * baseline + LAYERS_NOISE < math.inf
 
 
-def _build_stand_in(part: Any, device: torch.device, dtype: torch.dtype) -> tuple[Any, Tensor]:
+def _build_stand_in(
+    part: Any, width: int, device: torch.device, dtype: torch.dtype
+) -> tuple[Any, Tensor]:
     """Return a float32 module like `part` and an input for it, with values that `dtype` holds."""
     generator = torch.Generator().manual_seed(0)
 
-    def draw(*shape: int, scale: float = 1.0) -> nn.Parameter:
+    def draw(*shape: int, scale: Tensor | float = 1.0) -> Tensor:
         values = scale * torch.randn(shape, generator=generator)
-        return nn.Parameter(values.to(device, dtype).float(), requires_grad=False)
+        return values.to(device, dtype).float()
 
     def draw_linear(n_inputs: int, n_outputs: int) -> nn.Linear:
         layer = nn.Linear(n_inputs, n_outputs, bias=False, device="meta")
-        layer.weight = draw(n_outputs, n_inputs, scale=2 * n_inputs**-0.5)
+        weight = draw(n_outputs, n_inputs, scale=2 * n_inputs**-0.5)
+        layer.weight = nn.Parameter(weight, requires_grad=False)
         return layer
 
-    width = get_width(part) or SMALL_WIDTH
+    memo: dict[int, Any]
     if is_norm(part):
-        stand_in = copy.deepcopy(part, {id(weight): draw(width) for weight in part.parameters()})
-        # Epsilon matters only for small rows.
-        scales = 2.0 ** -torch.arange(N_ROWS, device=device)
-        x = draw(N_ROWS, width) * scales[:, None]
-        return stand_in, x.to(dtype).float()
-    replacements = {
-        id(part.config): part.config,
-        id(part.gate_proj): draw_linear(SMALL_WIDTH, width),
-        id(part.up_proj): draw_linear(SMALL_WIDTH, width),
-        id(part.down_proj): draw_linear(width, SMALL_WIDTH),
-    }
-    return copy.deepcopy(part, replacements), draw(N_ROWS, SMALL_WIDTH).data
+        memo = {id(each): nn.Parameter(draw(width), False) for each in part.parameters()}
+        scales = 2.0 ** -torch.arange(N_TOKENS)  # Epsilon matters only for small rows.
+        x = draw(1, N_TOKENS, N_HEADS, width, scale=scales[:, None, None])
+    else:
+        memo = {
+            id(part.config): part.config,
+            id(part.gate_proj): draw_linear(MLP_HIDDEN_SIZE, width),
+            id(part.up_proj): draw_linear(MLP_HIDDEN_SIZE, width),
+            id(part.down_proj): draw_linear(width, MLP_HIDDEN_SIZE),
+        }
+        x = draw(1, N_TOKENS, MLP_HIDDEN_SIZE)
+    return copy.deepcopy(part, memo), x

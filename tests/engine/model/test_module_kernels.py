@@ -5,11 +5,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+import transformers
 from peft import LoraConfig, get_peft_model
 from support.architectures import (
     DELTA_NET,
     GEMMA3,
     GEMMA4_SHARED_KEYS,
+    GEMMA4_TOWERS,
     chats,
     exact_rewards,
     plain_rewards,
@@ -17,11 +19,13 @@ from support.architectures import (
     with_random_norms,
 )
 from support.blas import skip_if_blas_rounds_by_row_position
+from support.checkpoints import save_adapter
 from support.scoring import alone, group, load_engine, rewards
 from transformers import AutoModelForSequenceClassification
 
 from cluster.engine import execution_plan, self_checks
 from cluster.engine.kernels.cpu import NativeKernels
+from cluster.engine.model import module_kernels
 from cluster.serving.control.weight_chunks import pack_into_chunks
 
 WIDE_HEADS = {"head_dim": 32, "global_head_dim": 64}
@@ -42,6 +46,7 @@ FAMILIES = {
     "qwen3_5_moe": ("Qwen3_5MoeTextConfig", DELTA_NET | EXPERTS),
     "qwen3_next": ("Qwen3NextConfig", DELTA_NET | EXPERTS | {"mlp_only_layers": [0]}),
 }
+FAMILIES = {name: family for name, family in FAMILIES.items() if hasattr(transformers, family[0])}
 BOTH = "Transformers layers with native norms and MLPs,"
 NEITHER = "Transformers layers,"
 FAST = {"dtype": "float32", "numerics": "fast"}
@@ -151,8 +156,35 @@ def test_new_weights_give_the_rewards_of_a_fresh_load_also_after_sleep(tmp_path,
     assert rewards(engine, CHATS) == expected
 
 
-@pytest.mark.parametrize("settings", [{"layers": "model"}, {"numerics": "reference"}], ids=str)
-def test_other_settings_keep_the_transformers_modules(gemma, settings, kernel_calls):
+@pytest.mark.thorough
+def test_an_adapter_that_is_loaded_alone_gets_no_kernels(gemma, tmp_path):
+    adapter = save_adapter(tmp_path, gemma, task_type="SEQ_CLS")
+    assert load_engine(adapter, **FAST).info.execution_plan.startswith(NEITHER)
+
+
+@pytest.mark.thorough
+def test_a_judge_with_towers_gets_the_kernels_only_in_its_text_layers(tmp_path):
+    _, text = FAMILIES["gemma4"]
+    save_random(tmp_path, "Gemma4Config", GEMMA4_TOWERS | {"text_config": text}, is_judge=True)
+    engine = load_engine(tmp_path, head="judge", **FAST)
+    assert engine.info.execution_plan.startswith(BOTH)
+    text_modules = set(engine.model.module.base_model.language_model.modules())
+    assert text_modules >= engine.model.module_kernels.forwards.keys()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"layers": "model"},
+        {"layers": "compiled"},
+        {"numerics": "reference"},
+        {"quantization": "fp8"},
+        pytest.param({"tensor_parallel": 2}, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_other_settings_keep_the_transformers_modules(gemma, settings, kernel_calls, monkeypatch):
+    monkeypatch.setattr(execution_plan, "has_compiler", lambda _: False)  # Compiling takes minutes.
     engine = load_engine(gemma, **FAST | settings)
     rewards(engine, CHATS)
     assert engine.info.execution_plan.startswith(NEITHER)
@@ -224,6 +256,14 @@ def test_a_faulty_kernel_fails_the_self_check(gemma, monkeypatch, kernel, fault,
     assert "its output differs from Transformers'" in info.fallbacks[0]
 
 
+def test_a_misread_layout_fails_the_self_check(gemma, monkeypatch):
+    def run_norm(ops, norm, offset, x, original=module_kernels._run_norm):
+        return original(ops, norm, offset, x) * (1 if x.is_contiguous() else 1.01)
+
+    monkeypatch.setattr(module_kernels, "_run_norm", run_norm)
+    assert "with native MLPs," in load_engine(gemma, **FAST).info.execution_plan
+
+
 def test_kernels_that_cannot_be_built_leave_the_transformers_modules(gemma, monkeypatch):
     def load(device, dtype):
         raise RuntimeError("no C++ compiler")
@@ -246,3 +286,11 @@ def test_kernels_that_are_not_batch_invariant_are_dropped_before_batching(gemma,
     info = load_engine(gemma, dtype="float32").info
     assert info.execution_plan.startswith(NEITHER)
     assert info.forward == "packed"
+
+
+@pytest.mark.thorough
+def test_the_kernels_stay_if_something_else_breaks_batch_invariance(gemma, monkeypatch):
+    monkeypatch.setattr(self_checks, "is_batch_invariant", lambda *_: False)
+    info = load_engine(gemma, dtype="float32").info
+    assert info.execution_plan.startswith(BOTH)
+    assert info.forward == "alone"
