@@ -302,7 +302,16 @@ def test_the_deadline_stops_a_moving_upload(connect, service):
     assert service.requests == []
 
 
+@pytest.fixture
+def _handles_ctrl_c():
+    """A shell's background job ignores SIGINT."""
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, previous)
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("_handles_ctrl_c")
 @pytest.mark.parametrize("closes", [False, True])
 def test_ctrl_c_ends_the_requests_of_all_threads(service, closes, monkeypatch):
     monkeypatch.setattr(polled_requests, "ABANDONED_AFTER_S", 10**6)
