@@ -20,7 +20,7 @@ from support.architectures import (
 )
 from support.blas import skip_if_blas_rounds_by_row_position
 from support.checkpoints import save_adapter
-from support.scoring import alone, group, load_engine, rewards
+from support.scoring import alone, group, load_engine, rewards, unrelated
 from transformers import AutoModelForSequenceClassification
 
 from cluster.engine import execution_plan, self_checks
@@ -104,7 +104,9 @@ def test_bfloat16_is_batch_invariant_and_as_accurate_as_transformers(tmp_path, f
         skip_if_blas_rounds_by_row_position()
     assert engine.info.execution_plan.startswith(BOTH)
 
-    encodings = [*chats(120), *group(16)]
+    # The largest error of a few chats would depend on luck. The shift avoids the pad id.
+    many = [*chats(120), *group(16), *unrelated(*range(20, 120))]
+    encodings = [replace(chat, input_ids=chat.input_ids + 6) for chat in many]
     together = rewards(engine, encodings)
     assert rewards(engine, encodings[::-1]) == together[::-1], "from the prefix cache"
     engine.prefix_cache.clear()
