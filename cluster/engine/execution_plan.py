@@ -395,6 +395,15 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
     """Disable optimizations one by one until the batch invariance self-check passes."""
     if model.numerics != "invariant":
         return
+    kernels = model.module_kernels
+    _disable_until_invariant(model, max_tokens)
+    if not model.row_sizes:  # A conversation that runs alone needs no invariant kernels.
+        model.module_kernels = kernels
+    elif model.module_kernels is not kernels:
+        model.record_fallback(f"The {kernels} are not used: they are not batch-invariant here")
+
+
+def _disable_until_invariant(model: PackedRewardModel, max_tokens: int) -> None:
     while model.row_sizes:
         passed = run_if_it_fits(self_checks.is_batch_invariant, model, max_tokens)
         if passed:
@@ -423,23 +432,10 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
             )
             _fuse_layers(model, ["torch"])
             _select_row_sizes(model, model.row_sizes[-1])
-        elif _drop_module_kernels_if_at_fault(model, max_tokens):
-            return
+        elif model.module_kernels is not None:
+            model.module_kernels = None
         else:
             _disable_batching(model, "the batch invariance self-check failed on this device")
-
-
-def _drop_module_kernels_if_at_fault(model: PackedRewardModel, max_tokens: int) -> bool:
-    """Remove the module kernels and return True, if the model is batch-invariant without them."""
-    kernels = model.module_kernels
-    if kernels is None:
-        return False
-    model.module_kernels = None
-    if not run_if_it_fits(self_checks.is_batch_invariant, model, max_tokens):
-        model.module_kernels = kernels
-        return False
-    model.record_fallback(f"The {kernels} are not used: they are not batch-invariant here")
-    return True
 
 
 def _halve_row_sizes(model: PackedRewardModel) -> None:

@@ -258,6 +258,18 @@ def test_a_faulty_kernel_fails_the_self_check(gemma, monkeypatch, kernel, fault,
     assert "its output differs from Transformers'" in info.fallbacks[0]
 
 
+@pytest.mark.thorough
+def test_a_norm_without_a_weight_is_checked_at_the_width_of_each_head(tmp_path, monkeypatch):
+    def norm(self, x, weight, offset, eps, out, original=NativeKernels.norm):
+        original(self, x, weight, offset, eps, out)
+        out *= 1.01 if weight is None and x.shape[1] == WIDE_HEADS["head_dim"] else 1
+
+    monkeypatch.setattr(NativeKernels, "norm", norm)
+    engine = load_engine(save(tmp_path, "gemma4"), **FAST)
+    assert "Gemma4RMSNorm is not used" in engine.info.fallbacks[0]
+    assert rewards(engine, CHATS) == pytest.approx(exact_rewards(tmp_path, CHATS), abs=3e-5)
+
+
 def test_a_misread_layout_fails_the_self_check(gemma, monkeypatch):
     def run_norm(ops, norm, offset, x, original=module_kernels._run_norm):
         return original(ops, norm, offset, x) * (1 if x.is_contiguous() else 1.01)
@@ -288,6 +300,7 @@ def test_kernels_that_are_not_batch_invariant_are_dropped_before_batching(gemma,
     info = load_engine(gemma, dtype="float32").info
     assert info.execution_plan.startswith(NEITHER)
     assert info.forward == "packed"
+    assert "MLPs are not used: they are not batch-invariant" in info.fallbacks[-1]
 
 
 @pytest.mark.thorough
