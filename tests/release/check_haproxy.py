@@ -238,6 +238,10 @@ def test_a_killed_service_leaves_no_haproxy(lone_env, tmp_path):
     port = free_port()
     env = lone_env | SWITCH | {"FORK_SERVERS": ""}
     with started(["serve", "tiny", f"--port={port}"], env, tmp_path / "log") as service:
+        children = psutil.Process(service.pid).children(recursive=True)
+        manager = next(each for each in children if each.name() == "haproxy").parent()
+        manager.suspend()  # Ray's worker ends its children only on some of its ways to exit.
         service.end(signal.SIGKILL)
+        manager.kill()
 
     until(lambda: not list_ports() & {port, *FIXED_PORTS})

@@ -21,6 +21,7 @@ from cluster.serving.deployment.haproxy import (
     get_serve_variables,
     make_port_error,
 )
+from cluster.serving.deployment.haproxy_guard import guard_haproxy
 from cluster.serving.runtime.placement import HEAD_RESOURCE, Node, list_nodes, submit_to_node
 from cluster.serving.runtime.ray_private import find_serve_controller_id
 from cluster.serving.runtime.serve_switches import HAPROXY, forces_proxy, is_on
@@ -83,7 +84,8 @@ def reserve_haproxy_ports(
         for number in (ports.metrics, ports.stats):
             _bind_haproxy_port(ALL_INTERFACES, number).close()
         echo(ports.describe())
-        yield
+        with guard_haproxy(port):
+            yield
 
 
 def _bind_http_port(host: str, port: int) -> socket.socket:
