@@ -15,12 +15,14 @@ import numpy as np
 import pytest
 import ray
 from ray import serve
+from ray.serve._private.constants import RAY_SERVE_REQUEST_PATH_LOG_BUFFER_SIZE
 from support.processes import actors, kill
 from support.serving import TEST_TIMEOUT_S, sequences, until
 
 from cluster import HttpClient, Score
 from cluster.integrations.service import HookService
 from cluster.serving.replica.backends import fake_reward
+from cluster.serving.runtime.ray_patches import route_in_serve_thread
 from cluster.serving.runtime.ray_private import call_in_actor, list_http_proxies
 from cluster.serving.runtime.serve_proxies import ServeProxies
 from cluster.serving.status.snapshots import throughput
@@ -74,9 +76,14 @@ def state():
     )
 
 
+def get_ingress():
+    """Return a handle that also works outside an event loop in throughput mode."""
+    return route_in_serve_thread(serve.get_deployment_handle(*INGRESS))
+
+
 def count_in_flight():
     """Return the number of requests in flight in the Ingress."""
-    return serve.get_deployment_handle(*INGRESS).n_inside.remote().result(timeout_s=TEST_TIMEOUT_S)
+    return get_ingress().n_inside.remote().result(timeout_s=TEST_TIMEOUT_S)
 
 
 def test_native_and_compatible_routes_return_correct_rewards_in_order(client):
@@ -108,7 +115,7 @@ def test_a_polled_request_waits_in_a_full_queue_and_any_replica_can_collect_it(c
         until(lambda: state().queue.queued_tokens > 5_000)
         token = send([[200] * 999]).json()["poll"]
         until(lambda: "waiting for the model" in send(**{"X-Reward-Poll": token}).json()["cause"])
-    ingress = serve.get_deployment_handle(*INGRESS)
+    ingress = get_ingress()
     [result] = json.loads(ingress.poll.remote(token, TEST_TIMEOUT_S).result().body)["results"]
     assert result["reward"] == fake_reward(np.full(999, 200, np.int32), "r1")
     assert send(**{"X-Reward-Poll": token}).json()["results"] == []
@@ -140,6 +147,8 @@ def test_a_request_is_logged_with_its_id_and_without_its_content(client, plain_l
     response = client.post("/v1/score?zebra", json=body, headers=headers)
     assert response.headers.get_list("x-request-id") == ["find-me"]
     line = re.compile(r'^(?=.*"request_id": "find-me").*"event": "http_request".*\n', re.M)
+    for _ in range(RAY_SERVE_REQUEST_PATH_LOG_BUFFER_SIZE - 1):  # 1,000 in throughput mode
+        client.post("/v1/score", json={})
     until(lambda: line.search(log("*Ingress*.log")))
     [record] = map(json.loads, line.findall(log("*Ingress*.log")))
     assert record["route"] == "/v1/score"
