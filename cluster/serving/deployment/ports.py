@@ -84,7 +84,7 @@ def reserve_haproxy_ports(
         for number in (ports.metrics, ports.stats):
             _bind_haproxy_port(ALL_INTERFACES, number).close()
         echo(ports.describe())
-        with guard_haproxy(port):
+        with guard_haproxy():
             yield
 
 
