@@ -302,7 +302,8 @@ def _fuse_layers(model: PackedRewardModel, choices: list[str]) -> None:
 def _select_module_kernels(model: PackedRewardModel) -> None:
     """Give our kernels each kind of norm and MLP for which they pass the self-check."""
     model.module_kernels = None
-    device, dtype = model.device, model.dtype
+    device = model.device
+    dtype = model.dtype
     kinds = group_by_kind(list_supported_modules(model.module, device, dtype))
     if not kinds:
         return

@@ -11,7 +11,7 @@ S head size.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Protocol
+from typing import Protocol, cast
 
 import torch
 from torch import Tensor
@@ -100,8 +100,5 @@ def load_module_ops(device: torch.device, dtype: torch.dtype) -> tuple[str, Modu
     Raises:
         RuntimeError: The kernels cannot be built on this machine.
     """
-    if device.type == "cpu":
-        return "native", cpu.NativeKernels(dtype)
-    if reason := gpu.find_missing_requirement():
-        raise RuntimeError(reason)
-    return "triton", gpu
+    name = "native" if device.type == "cpu" else "triton"
+    return name, cast(ModuleOps, load_kernels(name, device, dtype))

@@ -140,7 +140,7 @@ def _run_norm(ops: ModuleOps, norm: Any, offset: float, x: Tensor) -> Tensor:
     if has_gaps or x.stride(-1) != 1:
         x = x.contiguous()
         out = torch.empty_like(x)
-    # Newer versions of Transformers have renamed Gemma 4's.
+    # Newer versions of Transformers call Gemma 4's `eps` `variance_epsilon`.
     eps = norm.eps if hasattr(norm, "eps") else norm.variance_epsilon
     ops.norm(_view_rows(x), weight_D, offset, eps, _view_rows(out))
     return out
