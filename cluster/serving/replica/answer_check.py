@@ -141,16 +141,18 @@ def _record(source: AnswerSource, dtype: str, subject: str, origin: tuple[object
     finite = list(filter(math.isfinite, outputs))
     limit = compute_limit(dtype, finite) if finite else math.inf
     noise = 0.0
-    for _ in range(N_REPEATS):
-        if not problem:
-            difference, problem = _compare(source, outputs)
-            noise = max(noise, difference)
+    if not problem:
+        noise, problem = _compare(source, outputs)
     if problem:
         warning = (
             f"The known-answer check skips {subject} until its weights change, because it "
             f"{problem} right after loading. If only one replica logs this, test its GPU."
         )
         return _Answers(origin, source.chats, (), math.inf, warning)
+    for _ in range(N_REPEATS - 1):
+        difference, problem = _compare(source, outputs)
+        if not problem:  # A fault after a good repeat is for the next check to confirm.
+            noise = max(noise, difference)
     if noise > MAX_NOISE_SHARE * limit:
         warning = (
             f"The known-answer check tests {subject} only for errors and non-finite outputs, "

@@ -258,6 +258,15 @@ async def test_kernels_that_do_not_repeat_are_still_checked_for_faults(make, loa
     await assert_faulty(lone, reason)
 
 
+@pytest.mark.parametrize("n_good_runs", [2, 4])
+async def test_a_fault_that_begins_after_a_good_repeat_is_found(make, loaded, n_good_runs):
+    lone = await start_with_noise(make, loaded, [0] * n_good_runs + [math.nan] * 100)
+
+    await lone.nap()
+
+    await assert_faulty(lone, "returned NaN")
+
+
 async def test_slight_noise_keeps_the_whole_check(make, loaded):
     lone = await start_with_noise(make, loaded, [0, 0.05])
 
