@@ -95,3 +95,10 @@ async def test_an_error_beyond_the_limit_keeps_its_status(server):
     server.replies = [(503, "x" * 2 * SMALL_LIMIT, {}), reason(1)]
 
     assert await rate(server, "easy") == pytest.approx(0.6)
+
+
+@pytest.mark.usefixtures("small_limits")
+async def test_a_page_beyond_the_limit_blames_no_sample(server):
+    server.replies = ["<html>".ljust(2 * SMALL_LIMIT), reason(1)]
+
+    assert await rate(server, "easy") == pytest.approx(0.6)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any
@@ -18,20 +19,21 @@ MAX_BODY_BYTES = 4 * 2**20
 MAX_LOGPROBS_BODY_BYTES = 256 * 2**20
 """The same for a reply with log-probabilities. With 20 alternatives, a token takes about 1.5 kB,
 and four times as much if the server indents its JSON."""
+_JSON_OBJECT_START = re.compile(rb"\s*\{")
 
 
 class OversizedReply(Exception):
-    """The body of a response with status 200 exceeds its limit."""
+    """The JSON body of a response with status 200 exceeds its limit."""
 
 
 async def read_body(response: aiohttp.ClientResponse, has_logprobs: bool) -> str:
-    """Return the body, or only its start if it is a long error. Raises OversizedReply."""
+    """Return the body, or only the start of a long one that is no reply. Raises OversizedReply."""
     is_reply = response.status == HTTPStatus.OK
     limit = MAX_LOGPROBS_BODY_BYTES if is_reply and has_logprobs else MAX_BODY_BYTES
     body = bytearray()
     while len(body) <= limit and (chunk := await response.content.readany()):
         body += chunk
-    if is_reply and len(body) > limit:
+    if is_reply and len(body) > limit and _JSON_OBJECT_START.match(body):
         settings = "top_logprobs or max_tokens" if has_logprobs else "max_tokens"
         raise OversizedReply(
             f"a reply of more than {limit / 2**20:g} MiB, which is the limit; lower {settings} in "
