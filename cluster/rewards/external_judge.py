@@ -152,7 +152,7 @@ class ExternalBackend:
     ) -> float | NoVerdict | Completion:
         """Ask the judge until a reply contains a verdict, at most `judge.attempts` times.
 
-        Unexplained 400s count separately, up to `n_tries` or else the same number.
+        Rejections that may pass count separately, up to `n_tries` or else the same number.
 
         Returns:
             The reward, the reason why no reply contains a verdict, or the server's rejection.

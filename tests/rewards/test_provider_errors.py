@@ -121,18 +121,31 @@ FILTERED = "Upstream error: Input text data may contain inappropriate content."
 @pytest.mark.parametrize(
     "response",
     [
-        rejection(429, TOO_LARGE),
         rejection(400, FILTERED),
+        rejection(429, FILTERED),
         rejection(502, FILTERED),
         (200, {}, json.dumps({"error": {"message": FILTERED, "code": 502}})),
     ],
-    ids=["too large", "filtered", "relayed", "relayed in a 200"],
+    ids=["filtered", "relayed in a 429", "relayed in a 502", "relayed in a 200"],
 )
-def test_a_prompt_that_is_too_large_or_filtered_is_rejected_whatever_the_status(response):
+def test_a_filtered_prompt_is_rejected_whatever_the_status(response):
     server = RejectingJudge(response)
 
     assert server.score(8) == {0: SUBSTITUTE}
     assert server.sent[0] == 1
+
+
+@pytest.mark.parametrize("status", [429, 502])
+def test_a_prompt_that_is_too_large_is_tried_attempts_times(status):
+    server = RejectingJudge(rejection(status, TOO_LARGE))
+
+    assert server.score(8, attempts=3) == {0: SUBSTITUTE}
+    assert server.sent[0] == 3
+
+
+@pytest.mark.parametrize("status", [429, 502])
+def test_a_prompt_that_is_too_large_for_one_key_of_a_gateway_gets_its_reward(status):
+    assert RejectingJudge(rejection(status, TOO_LARGE), n_times=1).score(8) == {}
 
 
 def test_a_limit_that_every_request_exceeds_blames_no_sample():

@@ -73,8 +73,8 @@ class JudgeBlame:
     async def judge(self, prompt: Prompt, rejection: RewardError | None = None) -> Result:
         """Return the verdict, or an error for which a control has tested who is at fault.
 
-        The last try after an unexplained 400 follows the control, because a series of 400s may
-        have ended in between. `rejection` is the result if that try is rejected too.
+        The last try after a rejection that may pass follows the control, because a series of them
+        may have ended in between. `rejection` is the result if that try is rejected too.
         """
         n_tries = 1 if rejection else max(1, self._attempts - 1)
         try:

@@ -30,6 +30,7 @@ from cluster.rewards.judges.replies import (
     asks_for_renamed_limit,
     blame_config,
     count_generated,
+    exceeds_key_limit,
     get_effective_status,
     is_account_error,
     is_refusal,
@@ -185,10 +186,11 @@ class JudgeClient:
                     self._options.setdefault("max_completion_tokens", request["max_tokens"])
                     continue
                 message = f"{self.name} returned HTTP {status}: {self._quote(body)}"
+                may_retry = headers.get("x-should-retry") != "false"
                 if refuses_prompt(body, sent):
                     self._raise_known_error(status, body, message, prompt)
-                    return Completion("", False, message, is_rejected=True)
-                may_retry = headers.get("x-should-retry") != "false"
+                    may_pass = exceeds_key_limit(body) and may_retry
+                    return Completion("", False, message, is_rejected=True, may_pass=may_pass)
                 if not self._is_passing(status, headers, body):
                     self._raise_known_error(status, body, message, prompt)
                     if not is_retryable(status):

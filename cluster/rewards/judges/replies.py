@@ -36,10 +36,10 @@ _NO_QUOTA = re.compile(r"insufficient[_ ](quota|balance|credits)|credit balance 
 _CONTENT_FILTERED = re.compile(  # A gateway may relay the error as a JSON string.
     r'"code\\?":\s*\\?"(content_filter|content_policy_violation|invalid_prompt)\\?"'
 )
-_PROMPT_REFUSALS = (
-    re.compile(r"Request too large for"),  # OpenAI's 429 for one request above a limit per minute
-    re.compile(r"Input (\w+ )?data may contain inappropriate"),  # Alibaba's input filter
-)
+_TOO_LARGE = re.compile(r"Request too large for")
+"""OpenAI's 429 for one request above a limit per minute."""
+_INPUT_FILTERED = re.compile(r"Input (\w+ )?data may contain inappropriate")
+"""The words of Alibaba's input filter."""
 _CONTEXT_OVERFLOW = re.compile(
     r"context_length_exceeded|(maximum|model's) (context|model|prompt) length"
     r"|(prompt|input) is too long"
@@ -63,8 +63,8 @@ class Completion(NamedTuple):
         prompt_tokens: The length of the prompt, or 0 if the server did not report it.
         is_rejected: Whether the server refused the request or sent an oversized reply, for a reason
             that may be either the prompt or the configuration.
-        may_pass: Whether the rejection is an unexplained 400, which gateways give to some valid
-            requests.
+        may_pass: Whether gateways give this rejection to some valid requests, as they do an
+            unexplained 400.
         is_cut_off: Whether the reply reached the token limit.
         is_abandoned: Whether the reply did not end in time, although the server answered others.
         is_unexplained: Whether it ended for a reason that may be either the prompt or the server.
@@ -137,11 +137,17 @@ def reports_no_quota(text: str) -> bool:
 
 
 def refuses_prompt(body: str, messages: object) -> bool:
-    """Return whether an error will recur for these messages, whatever its status says.
+    """Return whether an error objects to these messages, whatever its status says.
 
     Words that the messages have too do not count, because an error may quote its request.
     """
-    return any(form.search(body) and not form.search(str(messages)) for form in _PROMPT_REFUSALS)
+    forms = (_TOO_LARGE, _INPUT_FILTERED)
+    return any(form.search(body) and not form.search(str(messages)) for form in forms)
+
+
+def exceeds_key_limit(body: str) -> bool:
+    """Return whether a request is too large for one API key. A gateway may have others."""
+    return bool(_TOO_LARGE.search(body))
 
 
 def asks_for_renamed_limit(body: str) -> bool:
