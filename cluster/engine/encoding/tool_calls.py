@@ -57,7 +57,12 @@ def _is_call_turn(message: Message) -> bool:
 
 
 def _replace_calls(message: Message) -> Message:
-    return {**message, "tool_calls": [{**call, **_ORDINARY} for call in message["tool_calls"]]}
+    return {**message, "tool_calls": [*map(_replace_call, message["tool_calls"])]}
+
+
+def _replace_call(call: Mapping[str, Any]) -> Mapping[str, Any]:
+    # OpenAI's custom tools have no function, and the trainer chooses them.
+    return call if call.get("type") == "custom" else {**call, **_ORDINARY}
 
 
 def _keep_one_call(message: Message) -> Message:
