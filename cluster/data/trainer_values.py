@@ -36,6 +36,8 @@ CONSIDERED = "@considered"
 """The names that a hook looked for. It may have other values, which it did not know to send."""
 REWARD = "@reward"
 """The trainer's own reward, to which it adds the service's total. Only the statistics read it."""
+RESENDS_TOOLS = "@resends_tools"
+"""Marks a sample that the hook sends again with its tools as text if the template rejects them."""
 ALL_COLUMNS = "*"
 
 TrainerRewards = Sequence[float | None] | None

@@ -14,8 +14,10 @@ from cluster.data.calls_in_flight import track_call
 from cluster.data.conversation import Reader
 from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
-from cluster.data.text.tools_as_text import CALLS_AT_FAULT, write_tools_as_text
+from cluster.data.text.tools_as_text import write_tools_as_text
+from cluster.data.trainer_values import RESENDS_TOOLS, add_trainer_values
 from cluster.errors import InvalidInput, RewardError
+from cluster.serving.calls import check_fields
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.types import Conversation, Score
 
@@ -85,11 +87,21 @@ def _get_conversation(sample: Sample) -> Any:
     return sample.to_conversation() if isinstance(sample, Reading) else sample
 
 
-def _is_rejected(result: Score | RewardError | None) -> bool:
-    """Return whether a sample was invalid, even if a substitute hides that its calls were."""
-    if isinstance(result, Score):
-        return any(CALLS_AT_FAULT in part.message for part in result.components.values())
-    return type(result) is InvalidInput
+def _has_parsed_calls(sample: Sample) -> bool:
+    if not isinstance(sample, Reading) or sample.tools != "parsed":
+        return False
+    return any(message.get("tool_calls") for message in sample.messages)
+
+
+def _mark_parsed_calls(options: dict[str, Any], samples: Sequence[Sample]) -> dict[str, Any]:
+    """Return `options` with fields that tell the service which samples have a second attempt."""
+    marked = [i for i, sample in enumerate(samples) if _has_parsed_calls(sample)]
+    if not marked:
+        return options
+    rows = list(check_fields(options.get("fields"), len(samples))) or [{}] * len(samples)
+    for i in marked:
+        rows[i] = add_trainer_values(rows[i], {RESENDS_TOOLS: True})
+    return options | {"fields": rows}
 
 
 class _Call:
@@ -122,17 +134,17 @@ class _Call:
             for i, sample in enumerate(self._samples)
             if groups is not None or not isinstance(sample, InvalidInput)
         }
-        yield from self._request(chats)
+        yield from self._request(chats, _mark_parsed_calls(self._options, self._samples))
         as_text = {
             i: write_tools_as_text(sample.chat)  # type: ignore[arg-type]
             for i, sample in enumerate(self._samples)
             if isinstance(sample, Reading) and sample.tools == "parsed"
-            if _is_rejected(self.results[i])
+            if type(self.results[i]) is InvalidInput
         }
         if groups is not None:  # A group is always sent whole.
             again = {groups[i] for i in as_text}
             as_text = {i: as_text.get(i, chat) for i, chat in chats.items() if groups[i] in again}
-        yield from self._request(as_text)
+        yield from self._request(as_text, self._options)
 
     def record(self, results: Sequence[Score | RewardError]) -> None:
         """Store the results of the last request."""
@@ -140,8 +152,10 @@ class _Call:
             if not isinstance(self._samples[i], InvalidInput):
                 self.results[i] = result.at(i) if isinstance(result, RewardError) else result
 
-    def _request(self, chats: dict[int, Any]) -> Iterator[tuple[list[Any], dict[str, Any]]]:
-        options = dict(self._options)
+    def _request(
+        self, chats: dict[int, Any], all_options: dict[str, Any]
+    ) -> Iterator[tuple[list[Any], dict[str, Any]]]:
+        options = dict(all_options)
         self._sent = list(chats)
         for name in ("fields", "groups"):
             if options.get(name) is not None and len(chats) < len(self._samples):

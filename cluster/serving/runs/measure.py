@@ -19,6 +19,7 @@ from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
 from cluster.data.trainer_values import (
     CONSIDERED,
+    RESENDS_TOOLS,
     REWARD,
     TRAINER_FIELD,
     get_pair_values,
@@ -278,7 +279,7 @@ def _select_fields(
 ) -> Mapping[str, Any]:
     """Return the fields to record, with the values that `rescore` needs to repeat a function."""
     own, values = split_trainer_values(sent)
-    values = {name: value for name, value in values.items() if name != REWARD}
+    values = {name: value for name, value in values.items() if name not in (REWARD, RESENDS_TOOLS)}
     has_function = any(one.source.startswith("call ") for one in result.components.values())
     if not (values or has_function) or values.get(CONSIDERED) == []:
         return own

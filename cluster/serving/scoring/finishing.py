@@ -17,6 +17,7 @@ from cluster.serving.runs.reporter import RewardStatsReporter
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.composite_call import CompositeCall
 from cluster.serving.scoring.plan_cache import PlanCache, get_plan_id
+from cluster.serving.scoring.resent_tools import withhold_blame
 from cluster.serving.scoring.scored_rewards import (
     ScoredRewards,
     list_component_outcomes,
@@ -67,6 +68,7 @@ class Finisher:
         self, call: PlannedCall, model_results: Mapping[int, ScoreResult]
     ) -> tuple[dict[int, ScoreResult], bool]:
         """Return these samples' results, and whether a change of the plan has outdated them."""
+        model_results = withhold_blame(model_results, call.composite, call.options.fields)
         indices = list(model_results)
         results = list(model_results.values())
         scored = await self._note_outcomes(call, indices, results)

@@ -4,15 +4,9 @@ import pytest
 from support.public_templates import answer, call, result, system, user, with_template
 from support.rollouts import SOURCES, make_tokenizer
 
-from cluster import Encoding, Score
-from cluster.config import RewardConfig, TotalConfig
-from cluster.data.converter import Reading
+from cluster import Encoding
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, ModelRefused
-from cluster.integrations.policy_text import score_samples
-from cluster.rewards.components import make_failed_component
-from cluster.rewards.plan import RewardPlan
-from cluster.types import Component
 
 ASKED = user("How warm is Rome?")
 CALLED = call({"city": "Rome"})
@@ -116,20 +110,15 @@ def test_a_call_without_the_type_that_a_template_needs_is_not_the_samples_fault(
     assert not raised.value.sample_fault
 
 
-def test_a_hook_sends_parallel_calls_as_text_instead_of_taking_the_substitute():
-    def score(chats):
-        [found] = encoder.encode_all(chats)
-        is_scored = isinstance(found, Encoding)
-        part = Component(3.0, "model") if is_scored else make_failed_component("model", found)
-        return [plan.compose_score(blank, {"model": part}, {"model": 1.0})]
-
-    tokenizer = make_tokenizer("llama3_1")
-    encoder = ChatEncoder(tokenizer, len(tokenizer), 8192, "template")
-    plan = RewardPlan({"model": RewardConfig(model=True, if_failed=-5.0)}, TotalConfig())
-    blank = Score(0.0, 0, 0, False, 0.0, 0.0, "", "", "invariant")
-    chat = [ASKED, ODD_CALLS["two calls"], result("dry"), result("dry"), SAID]
-    assert score([chat])[0].reward == -5.0
-    assert score_samples(score, [Reading(chat, "policy", "parsed")], None)[0].reward == 3.0
+@pytest.mark.parametrize("template", ["llama3_1", "qwen3_5_think"])
+def test_a_call_of_a_custom_tool_is_not_the_samples_fault(template):
+    tokenizer = make_tokenizer(template)
+    custom = {"id": "abcdef123", "type": "custom", "custom": {"name": "shell", "input": "ls"}}
+    with pytest.raises(InvalidInput) as raised:
+        ChatEncoder(tokenizer, len(tokenizer), 8192).encode(
+            [ASKED, answer("", tool_calls=[custom])]
+        )
+    assert not raised.value.sample_fault
 
 
 GUARDED = (

@@ -12,17 +12,23 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from support import public_templates
 from support.model_info import model_info
+from support.public_templates import answer, user
+from support.rollouts import make_tokenizer
 from support.runs import Store
 
 from cluster import ClusterConfig, Encoding, EngineConfig, RewardError, Score, errors, rewards_of
 from cluster.config import RecordingConfig, TransformConfig
 from cluster.config.loader import parse_config
 from cluster.data.conversation import Reader
-from cluster.data.converter import Converter
+from cluster.data.converter import Converter, Reading
 from cluster.data.sample import Sample
+from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput
+from cluster.integrations.policy_text import score_samples_async
 from cluster.rewards.plan import RewardPlan, make_failed_component
+from cluster.rewards.substitutes import SubstituteCounts, describe_substitutes
 from cluster.serving.calls import CallOptions
 from cluster.serving.http import ingress
 from cluster.serving.parts import iter_parts
@@ -823,3 +829,54 @@ async def test_calls_that_wait_to_learn_of_a_met_limit_do_not_hold_the_breaker_c
         await score()
     results = await gather(*(score() for _ in range(64)))
     assert all("no substitute is used" in str(result) for result in results)
+
+
+@pytest.fixture
+def score_chats(service, monkeypatch):
+    """Return a hook's scoring function, for a model with Llama 3.1's template."""
+    tokenizer = make_tokenizer("llama3_1")
+    encoder = ChatEncoder(tokenizer, len(tokenizer), 8192, "template")
+    service.tokenizer = encoder.fingerprint
+    monkeypatch.setattr(served_encoder.ChatEncoder, "load", lambda _: encoder)
+
+    async def score(chats, **options):
+        results = await service.score(dict(enumerate(chats)), **options)
+        score.results += results
+        return results
+
+    score.results = []
+    return score
+
+
+def make_parallel_calls():
+    [one] = public_templates.call({"city": "Rome"})["tool_calls"]
+    forecast = public_templates.result("dry")
+    return [user("Rain?"), answer("", tool_calls=[one, one]), forecast, answer("No.")]
+
+
+@pytest.mark.parametrize("rewards", [{}, {"quality": MODEL | {"if_failed": -5}}], ids=str)
+async def test_calls_that_a_hook_sends_again_as_text_count_as_no_failure(
+    service, score_chats, rewards
+):
+    if rewards:
+        service.deploy(**rewards)
+    parsed = Reading(make_parallel_calls(), "policy", "parsed")
+
+    results = await score_samples_async(score_chats, [parsed] * 8, None)
+
+    assert all(each.reward > 0 for each in results)
+    counts = SubstituteCounts()
+    for each in score_chats.results:
+        counts.add(each)
+    assert describe_substitutes(counts.to_sums(), "step 1") == ""
+
+
+async def test_calls_that_a_hook_sends_again_as_text_open_no_breaker(service, score_chats):
+    service.deploy(quality=MODEL | {"if_failed": -5, "max_failure_rate": 0.2})
+    chat = make_parallel_calls()
+    samples = [Reading(chat, "policy", "parsed")] * 40 + [chat]
+
+    *resent, sent_once = await score_samples_async(score_chats, samples, None)
+
+    assert all(each.reward > 0 for each in resent)
+    assert sent_once.reward == -5
