@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from cluster.data.cut_off_turn import drop_cut_off_turn
 from cluster.data.limits import MAX_MESSAGES, LimitChecker, check_message_limits, make_nesting_error
 from cluster.data.media import MEDIA_KEYS, has_media, lift_media, list_sources
 from cluster.data.sample import Checked as Checked
@@ -91,8 +92,9 @@ class Reader:
             if isinstance(messages, list | tuple) and not messages:
                 # No `blame_sample`: the dataset supplies the prompt, not the policy.
                 raise InvalidInput("the conversation is empty; give at least one prompt message")
+            checked = check_messages(messages, allow_media=True)
             # Holding a reference to the prompt keeps its id from being reused.
-            self._prompts[id(prompt)] = prompt, check_messages(messages, allow_media=True)
+            self._prompts[id(prompt)] = prompt, drop_cut_off_turn(checked)
         return self._prompts[id(prompt)][1]
 
     def add_options(

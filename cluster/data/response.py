@@ -16,6 +16,7 @@ import numpy as np
 
 from cluster.data.conversation import Reader
 from cluster.data.converter import BUILT_IN, SET_POLICY, Converter
+from cluster.data.cut_off_turn import BLANK_REASONING
 from cluster.data.sample import Checked, Reading, Sample
 from cluster.data.text.generation import find_plain_prefill
 from cluster.data.text.reasoning import REASONING_TAGS, tag_pattern
@@ -28,6 +29,7 @@ _OPENING_TAGS = {tags.closing: tags.opening for tags in REASONING_TAGS}
 _CONTROL_TAGS = {tags.opening for tags in REASONING_TAGS if tags.frame}
 _TAG = re.compile("|".join(f"{tag_pattern(tag)}()" for tag in _TAGS))
 """The number of the empty group says which tag matched. A group around a tag would be slower."""
+_CODE = re.compile(r"```.*?```|`[^`\n]+`", re.DOTALL)
 
 
 class ReasoningSplit(NamedTuple):
@@ -53,20 +55,25 @@ def split_reasoning(text: str) -> ReasoningSplit:
     have opened the reasoning, as vLLM's reasoning parsers assume. A tag between backticks is
     ordinary text, and so is a word such as `[THINK]` that a space follows and nothing closes.
     """
-    return _split(text)[0]
+    return _split(text, text)[0]
 
 
 def remove_earlier_reasoning(text: str) -> str:
     """Return the text outside the reasoning of a turn that the policy has ended.
 
-    Such a turn was not cut off, so an unclosed tag after visible text is only a mention.
+    Such a turn was not cut off, so an unclosed tag after visible text is only a mention, and so is
+    a tag in Markdown code outside the reasoning.
     """
-    split, visible = _split(text)
+    prose = _CODE.sub(lambda code: " " * len(code[0]), text)
+    split, visible = _split(text, prose)
     return split.answer if split.closed else visible
 
 
-def _split(text: str) -> tuple[ReasoningSplit, str]:
-    """Return the split, and the answer that results if an unclosed tag after text is a mention."""
+def _split(text: str, prose: str) -> tuple[ReasoningSplit, str]:
+    """Return the split, and the answer that results if an unclosed tag after text is a mention.
+
+    `prose` is `text` with spaces over the parts in which a tag can only close open reasoning.
+    """
     reasoning: list[str] = []
     answer: list[str] = []
     position = 0
@@ -77,6 +84,8 @@ def _split(text: str) -> tuple[ReasoningSplit, str]:
     last_starts = {tag: start for tag, start, _ in found}
     for tag, start, end in found:
         if text[start - 1 : start] == "`" == text[end : end + 1] and text[end : end + 3] != "```":
+            continue
+        if not expected and prose[start] != text[start]:
             continue
         is_word = tag in _CONTROL_TAGS and text.startswith(" ", end)
         if is_word and last_starts.get(_CLOSING_TAGS[tag], 0) < end:
@@ -157,6 +166,8 @@ class Response(Stored):
         """
         if not self.reasoning_content:
             return split_reasoning(self.text).prefill + self.text
+        if self._only_reasoning and self.reasoning_content == BLANK_REASONING:
+            return ""
         opened = f"<think>\n{self.reasoning_content.strip()}"
         return opened if self._only_reasoning else f"{opened}\n</think>\n\n{self.text.lstrip()}"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from cluster.data.cut_off_turn import make_cut_off_turn
 from cluster.data.media import MEDIA_KEYS, lift_media
 from cluster.errors import InvalidInput
 
@@ -45,7 +46,7 @@ def end_in_reasoning(messages: list[Any]) -> None:
     """Add the empty response of an output that was cut off in reasoning without any text."""
     last = messages[-1] if messages else None
     if isinstance(last, Mapping) and last.get("role") in ("user", "tool", "system", "developer"):
-        messages.append({"role": "assistant", "content": ""})
+        messages.append(make_cut_off_turn())
 
 
 def join_reasoning(messages: list[Any]) -> None:

@@ -9,6 +9,7 @@ from typing import Any, cast
 import numpy as np
 
 from cluster.data.conversation import append_response, make_user_message, normalize_role
+from cluster.data.cut_off_turn import drop_cut_off_turn, make_cut_off_turn
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.limits import MAX_NESTING, is_too_deep
 from cluster.data.media import MEDIA_KEYS
@@ -68,6 +69,7 @@ def build_conversation(prompt: Any, completion: Any) -> Conversation:
     if isinstance(prompt, str) and isinstance(completion, str):
         return prompt, completion  # the service detects a templated prompt
     before = [make_user_message(prompt)] if isinstance(prompt, str) else to_messages(prompt)
+    before = drop_cut_off_turn(before)
     if isinstance(completion, str):
         return before, completion
     after = to_messages(completion)
@@ -76,8 +78,7 @@ def build_conversation(prompt: Any, completion: Any) -> Conversation:
     if not after:  # Otherwise the prompt itself would be scored.
         return before, ""
     if not _has_assistant_turn(after) and _has_assistant_turn(before):
-        empty: Message = {"role": "assistant", "content": ""}
-        return [*before, *after, empty]  # Otherwise a judge would rate the prompt's turn.
+        return [*before, *after, make_cut_off_turn()]
     return [*append_response(before, after[0]), *after[1:]]
 
 

@@ -14,6 +14,7 @@ from support.public_templates import answer, call, result, system, tools, user
 from cluster import ChatWithTools, ClusterConfig
 from cluster.config import JudgeConfig
 from cluster.config.loader import parse_config
+from cluster.data.files.row_messages import prompt_messages
 from cluster.data.response import parse_response
 from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.integrations.samples import build_conversation, to_messages
@@ -170,6 +171,31 @@ async def test_a_completion_without_an_assistant_turn_does_not_rate_the_prompt(c
     assert [message["role"] for message in chat] == ["user", "assistant", "tool", "assistant"]
     [prompt] = await ask([chat])
     assert read_block(prompt, "response") == ""
+    response = parse_response(chat)
+    assert not response.finished
+    assert response.full_text == response.reasoning == ""
+
+
+@pytest.mark.parametrize("completion", ["No rain.", [REPLY], [CALL]], ids=["text", "turn", "call"])
+def test_a_prompt_that_ends_in_reasoning_without_text_gets_no_empty_turn(completion):
+    prompt = [TASK, {"type": "reasoning", "summary": []}]
+    assert build_conversation(prompt, completion) == build_conversation([TASK], completion)
+    assert parse_response((prompt, "No rain.")) == parse_response([TASK, REPLY])
+    assert prompt_messages(prompt) == [TASK]
+
+
+@pytest.mark.parametrize("reasoning", ["", "<think>Hm.</think>"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Format: `<think>...</think>` then answer.",
+        '```python\nre.sub(r"<think>.*?</think>", "", text)\n```',
+        '```python\nanswer = text.split("</think>")[-1]\n```',
+    ],
+)
+async def test_tags_in_the_code_of_an_earlier_turn_stay(text, reasoning):
+    [prompt] = await ask([[TASK, answer(reasoning + text), THANKS, REPLY]])
+    assert f"assistant: {text}\n" in prompt
 
 
 @pytest.mark.parametrize("role", ["ai", "model"])

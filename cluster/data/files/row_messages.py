@@ -9,6 +9,7 @@ from typing import Any
 
 from cluster.data.conversation import make_user_message, normalize_role
 from cluster.data.converter import BUILT_IN
+from cluster.data.cut_off_turn import drop_cut_off_turn
 from cluster.data.results import catch_invalid
 from cluster.data.serialized import deserialize
 from cluster.data.text.frames import begins_templated, find_template_marker
@@ -84,7 +85,7 @@ def prompt_messages(prompt: Any) -> list[Message]:
     saved_texts = text[:2] in ("['", '["') and text[-2:] in ("']", '"]')
     prompt = deserialize(prompt, only_messages=not saved_texts)
     if not isinstance(prompt, str):
-        return to_messages(prompt, "prompt")
+        return drop_cut_off_turn(to_messages(prompt, "prompt"))
     messages = parse_hh_dialogue(prompt) or _parse_helpsteer_dialogue(prompt)
     if messages is None and begins_templated(prompt):
         parsed = catch_invalid(BUILT_IN.read_prompt, prompt)
