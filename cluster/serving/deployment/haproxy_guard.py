@@ -27,7 +27,10 @@ MANAGER_EXIT_S = 3.0
 
 @contextmanager
 def guard_haproxy() -> Iterator[None]:
-    """When the block or this process ends, kill the HAProxy of a Ray that starts in the block."""
+    """When the block or this process ends, kill the HAProxy of a Ray that starts in the block.
+
+    If this process is killed, that waits until its forks have ended too.
+    """
     owner = uuid.uuid4().hex
     command = [sys.executable, "-P", __file__, owner]
     # A session of its own spares the guard the signals that end this process's group.
@@ -45,7 +48,7 @@ def guard_haproxy() -> Iterator[None]:
 def _kill_haproxy(owner: str) -> None:
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            variables = process.environ() if process.name() == "haproxy" else {}
+            variables = process.environ() if process.name().startswith("haproxy") else {}
             if variables.get(OWNER_VARIABLE) == owner and WORKER_VARIABLE in variables:
                 process.kill()
 
