@@ -9,8 +9,7 @@ The corpus is in `tests/support/behaviour`. The folder `behaviour` next to this 
 
 At a release, rename the changelog's heading "Unreleased", and run `record.py VERSION HEAD` and then
 `record.py`. Once it has been published, add it to `tests/support/releases.txt`.
-In `ops/docs/corrected-rewards.md`, put the version in place of "Unreleased", and add a section with
-the previous release's corrected rewards from the changelog.
+In `ops/docs/corrected-rewards.md`, put the version in place of "Unreleased".
 After adding a case, record every release again, oldest first.
 """
 
@@ -29,7 +28,6 @@ VERSIONS = [version for version in {**COMMITS, __version__: "HEAD"} if version !
 """The releases whose results are recorded, including one that is about to be published."""
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
-CORRECTIONS = CHANGELOG.with_name("corrected-rewards.md")
 RECORDS = read_records(FOLDER)
 CHANGES = tomllib.loads((FOLDER / "changes.toml").read_text("utf-8"))
 HOW_TO_ACCEPT = """
@@ -49,12 +47,10 @@ def matches(pattern, name):
 
 
 def find_version(change):
-    """Return the release whose section of the changelog or of the corrections has a change."""
-    texts = [path.read_text("utf-8") for path in (CHANGELOG, CORRECTIONS)]
-    sections = [section for text in texts for section in re.split(r"(?m)^## ", text)]
+    """Return the release whose section of the changelog has a change."""
+    sections = re.split(r"(?m)^## ", CHANGELOG.read_text("utf-8"))
     found = [s.split()[0].lower() for s in sections if change["changelog"] in " ".join(s.split())]
-    places = f"{CHANGELOG.name} or {CORRECTIONS.name}"
-    assert len(found) == 1, f"{change['changelog']!r} must be in one section of {places}"
+    assert len(found) == 1, f"{change['changelog']!r} must be in one section of {CHANGELOG.name}"
     return found[0]
 
 
