@@ -122,7 +122,7 @@ def reward_func_of(
                 chats[i] = IncompleteInput(NO_PIXELS)
         options |= offer_to(score, partial(_list_offers, queries, prompts, labels, chats))
         converter = find_converter(policy)
-        results = score_samples(score, chats, converter, **options)
+        results = score_samples(score, chats, converter, takes_fields, **options)
         unseen = list(filter(may_need_media, (results[i] for i in expanded)))
         if unseen:
             log_unseen_media(describe_unseen_media(plan, unseen))

@@ -14,7 +14,7 @@ from cluster.data.calls_in_flight import track_call
 from cluster.data.conversation import Reader
 from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
-from cluster.data.text.tools_as_text import write_tools_as_text
+from cluster.data.text.tools_as_text import CALLS_AT_FAULT, write_tools_as_text
 from cluster.data.trainer_values import RESENDS_TOOLS, add_trainer_values
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.calls import check_fields
@@ -52,10 +52,14 @@ def score_samples(
     score: Callable[..., Sequence[Score | RewardError]],
     samples: Sequence[Sample],
     converter: Converter | None,
+    takes_fields: bool = True,
     **options: Any,
 ) -> Results:
-    """Return a result per sample from `score`, which receives the call's `options`."""
-    call = _Call(samples, converter, options)
+    """Return a result per sample from `score`, which receives the call's `options`.
+
+    `takes_fields` says whether `score` accepts `fields`, even if `options` has none.
+    """
+    call = _Call(samples, converter, options, takes_fields)
     with track_call():
         for conversations, selected in call.list_requests():
             call.record(score(conversations, **selected))
@@ -69,7 +73,7 @@ async def score_samples_async(
     **options: Any,
 ) -> Results:
     """Score like `score_samples`, with an asynchronous `score`."""
-    call = _Call(samples, converter, options)
+    call = _Call(samples, converter, options, takes_fields=True)
     with track_call():
         for conversations, selected in call.list_requests():
             call.record(await score(conversations, **selected))
@@ -85,6 +89,13 @@ def _get_conversation(sample: Sample) -> Any:
     if isinstance(sample, InvalidInput):
         return [] if sample.sample_fault else [{}]
     return sample.to_conversation() if isinstance(sample, Reading) else sample
+
+
+def _is_rejected(result: Score | RewardError | None) -> bool:
+    """Return whether a sample was invalid, even if a substitute hides that its calls were."""
+    if isinstance(result, Score):
+        return any(CALLS_AT_FAULT in part.message for part in result.components.values())
+    return type(result) is InvalidInput
 
 
 def _has_parsed_calls(sample: Sample) -> bool:
@@ -112,7 +123,11 @@ class _Call:
     """
 
     def __init__(
-        self, samples: Sequence[Sample], converter: Converter | None, options: dict[str, Any]
+        self,
+        samples: Sequence[Sample],
+        converter: Converter | None,
+        options: dict[str, Any],
+        takes_fields: bool,
     ) -> None:
         reader = Reader(vocab_size=None)
         self._samples = list(samples)
@@ -120,6 +135,9 @@ class _Call:
             if converter and not isinstance(sample, Reading | InvalidInput):
                 self._samples[i] = catch_invalid(converter.read, sample, reader)
         self._options = options
+        self._first_options = (
+            _mark_parsed_calls(options, self._samples) if takes_fields else options
+        )
         self._sent: Sequence[int] = ()
         self.results: list[Any] = [
             sample.at(i) if isinstance(sample, InvalidInput) else None
@@ -134,12 +152,12 @@ class _Call:
             for i, sample in enumerate(self._samples)
             if groups is not None or not isinstance(sample, InvalidInput)
         }
-        yield from self._request(chats, _mark_parsed_calls(self._options, self._samples))
+        yield from self._request(chats, self._first_options)
         as_text = {
             i: write_tools_as_text(sample.chat)  # type: ignore[arg-type]
             for i, sample in enumerate(self._samples)
             if isinstance(sample, Reading) and sample.tools == "parsed"
-            if type(self.results[i]) is InvalidInput
+            if _is_rejected(self.results[i])
         }
         if groups is not None:  # A group is always sent whole.
             again = {groups[i] for i in as_text}

@@ -14,8 +14,9 @@ from support.public_templates import answer, system, user
 from support.rollouts import CALL, RESULT, TOOLS, WEATHER, generate, make_tokenizer, render
 from support.serve_command import python
 
-from cluster import ChatWithTools
+from cluster import ChatWithTools, OfflineScorer
 from cluster.config import EngineConfig
+from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.engine.encoding.tokenizer import load_tokenizer
 from cluster.errors import InvalidInput
 from cluster.integrations import nemo_rl, openrlhf, slime, trl, verl
@@ -202,3 +203,19 @@ from cluster.integrations.policy_text import find_converter
 print(len(set(ThreadPoolExecutor(8).map(find_converter, ["tiny"] * 8))))
 """
     assert python("-c", program, env=os.environ).split()[-1] == "1"
+
+
+def test_a_scorer_without_fields_gets_a_response_with_a_tool_call(policy):
+    prompt = render(
+        make_tokenizer("qwen2_5"), ChatWithTools([WEATHER], TOOLS), add_generation_prompt=True
+    )
+    response = '<tool_call>\n{"name": "f", "arguments": {"a": "x"}}\n</tool_call><|im_end|>'
+    scorer = OfflineScorer.load(EngineConfig(device="cpu", dtype="float32"))
+    func = openrlhf.reward_func_of(scorer, policy=policy("qwen2_5"))
+
+    rewards = func([prompt + response], [prompt], [None])["rewards"]
+
+    call = {"type": "function", "function": {"name": "f", "arguments": {"a": "x"}}}
+    chat = ChatWithTools([WEATHER, answer("", tool_calls=[call])], TOOLS)
+    [wanted] = scorer.score([write_tools_as_text(chat)])
+    assert rewards.item() == pytest.approx(wanted.reward)
