@@ -17,4 +17,5 @@ def make_cut_off_turn() -> Message:
 
 def drop_cut_off_turn(prompt: list[Message]) -> list[Message]:
     """Return a prompt without a final cut-off turn, because its response follows."""
-    return prompt[:-1] if prompt[-1:] == [make_cut_off_turn()] else prompt
+    has_turn = len(prompt) > 1 and prompt[-1] == make_cut_off_turn()
+    return prompt[:-1] if has_turn else prompt

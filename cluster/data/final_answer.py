@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.data.converter import SET_POLICY
+from cluster.data.cut_off_turn import make_cut_off_turn
 from cluster.data.failure_kinds import UNFINISHED_REASONING
 from cluster.data.response import move_prefill, split_reasoning
 from cluster.data.sample import Reading, Sample
@@ -48,6 +49,8 @@ def has_reasoning(message: Message) -> bool:
 def _lacks_answer(message: Message) -> bool:
     if message["role"] != "assistant":
         return False
+    if message == make_cut_off_turn():
+        return True
     split = split_reasoning(message["content"])
     reasoning = split.reasoning or message.get("reasoning_content", "").strip()
     has_answer = split.answer.strip() or message.get("tool_calls")

@@ -29,7 +29,8 @@ _OPENING_TAGS = {tags.closing: tags.opening for tags in REASONING_TAGS}
 _CONTROL_TAGS = {tags.opening for tags in REASONING_TAGS if tags.frame}
 _TAG = re.compile("|".join(f"{tag_pattern(tag)}()" for tag in _TAGS))
 """The number of the empty group says which tag matched. A group around a tag would be slower."""
-_CODE = re.compile(r"```.*?```|`[^`\n]+`", re.DOTALL)
+_CODE = re.compile(r"(?:^|(?<=[>\]]))[ \t]*```.*?```|`[^`\n]+`", re.DOTALL | re.MULTILINE)
+"""Markdown code. A block starts a line or follows a tag, unlike a fence that a text mentions."""
 
 
 class ReasoningSplit(NamedTuple):

@@ -16,6 +16,7 @@ from typing import Any
 
 from cluster.data.conversation import check_messages, check_text, make_user_message
 from cluster.data.converter import POLICY, Converter, Reading, find_tool_use
+from cluster.data.cut_off_turn import drop_cut_off_turn
 from cluster.data.forced_text import is_forced, split_output
 from cluster.data.media import contains_media, copy_media
 from cluster.data.replies import Part, get_reply_reader, has_only_tags
@@ -341,8 +342,9 @@ def _read_known_prompt(
     if parsed and has_definitions and not parsed[0].tools:
         chat, prefill = parsed  # The definitions have stayed text, which `messages` lack.
         if contains_media(messages):
-            known = check_messages(messages, allow_media=True)
+            known = drop_cut_off_turn(check_messages(messages, allow_media=True))
             chat = replace(chat, messages=copy_media(known, chat.messages))
         return chat, prefill
     tools, prefill = (parsed[0].tools, parsed[1]) if parsed else ((), parser.find_prefill(prompt))
-    return ChatWithTools(check_messages(messages, allow_media=True), tools), prefill
+    known = drop_cut_off_turn(check_messages(messages, allow_media=True))
+    return ChatWithTools(known, tools), prefill

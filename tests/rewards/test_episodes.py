@@ -198,6 +198,12 @@ async def test_tags_in_the_code_of_an_earlier_turn_stay(text, reasoning):
     assert f"assistant: {text}\n" in prompt
 
 
+async def test_a_fence_that_earlier_reasoning_mentions_reveals_no_reasoning():
+    turn = answer("I will use a ```python block.\n</think>\n\n```python\nx = 1\n```")
+    [prompt] = await ask([[TASK, turn, THANKS, REPLY]])
+    assert "assistant: ```python\nx = 1\n```" in prompt
+
+
 @pytest.mark.parametrize("role", ["ai", "model"])
 def test_a_completion_under_another_name_of_the_assistant_gets_no_empty_turn(role):
     chat = build_conversation([TASK, REPLY, THANKS], [user("Welcome.", role=role)])

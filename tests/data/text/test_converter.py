@@ -143,6 +143,12 @@ def test_a_response_cannot_add_turns():
     assert raised.value.sample_fault
 
 
+def test_a_rollouts_prompt_may_end_in_reasoning_without_text():
+    messages = [*ASKED, {"type": "reasoning", "summary": []}]
+    reading = read_rollout(converter_of("qwen3"), prompt_of("qwen3", ASKED), "Hi", 0, messages)
+    assert reading.chat == [*ASKED, answer("Hi")]
+
+
 def test_stray_markers_do_not_make_the_search_quadratic():
     """Without a limit on its work, this takes hours."""
     rollout = "<|im_end|>\n<|im_start|>user\n" * 20_000

@@ -59,6 +59,13 @@ def test_every_form_gives_the_answers_ids_or_fails_inside_its_reasoning(encoder,
     assert for_rules.reasoning == thought.strip()
 
 
+def test_a_chat_that_ends_in_reasoning_without_text_has_no_answer(encoder):
+    chat = [*reply("12")[:-1], {"type": "reasoning", "summary": []}]
+    [cut] = encoder.encode_all([chat])
+    assert cut.sample_fault
+    assert "ends in its reasoning" in cut.message
+
+
 def test_each_turn_loses_its_reasoning(encoder):
     chat = reply("<think>Hm.</think>11") + reply("<think>No.</think>12")
     [turns] = encode_samples(encoder, [Sample.of(chat, per_turn=True)])
