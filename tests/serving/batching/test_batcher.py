@@ -37,6 +37,16 @@ FAILED = "scoring_failed"
 SERIALS = count(1000)
 
 
+class Response:
+    """A call's response. Unlike a coroutine, and as in Serve, it need not be awaited."""
+
+    def __init__(self, method, *args, **kwargs):
+        self._call = partial(method, *args, **kwargs)
+
+    def __await__(self):
+        return self._call().__await__()
+
+
 class Service:
     """A batcher with a fake Serve handle, whose replicas are each named by a letter.
 
@@ -99,7 +109,7 @@ class Service:
         }
 
     def options(self, method_name):
-        return SimpleNamespace(remote=getattr(self, method_name))
+        return SimpleNamespace(remote=partial(Response, getattr(self, method_name)))
 
     async def served(self):
         if self.next_errors:
