@@ -9,6 +9,7 @@ import os
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest import mock
 
 import pytest
 from support.serve_command import own_environment
@@ -52,7 +53,10 @@ def http_port():
 
 @pytest.fixture(scope="session")
 def ray_cluster(http_port):
-    """Start a head node with Serve. Tests may add nodes and kill processes."""
+    """Start a head node with Serve. Tests may add nodes and kill processes.
+
+    It leaves the machine's file of the current Ray address alone, which may be another user's.
+    """
     import ray
     from ray import serve
     from ray.cluster_utils import Cluster
@@ -76,14 +80,15 @@ def ray_cluster(http_port):
     )
     with pytest.MonkeyPatch.context() as patch:  # its processes import functions of `support`
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
-        with reserve_agent_ports():
+        with reserve_agent_ports(), mock.patch("ray._private.utils.write_ray_address"):
             cluster = Cluster(initialize_head=True, head_node_args=head, **auth)
     ray.init(address=cluster.address, log_to_driver=False, logging_level=logging.ERROR)
     serve.start(proxy_location="HeadOnly", http_options={"host": "127.0.0.1", "port": http_port})
     with reserve_agent_ports():  # for the nodes that tests add
         yield cluster
     leave()
-    cluster.shutdown()
+    with mock.patch("ray._common.utils.reset_ray_address"):
+        cluster.shutdown()
 
 
 @pytest.fixture(scope="session")
