@@ -19,6 +19,7 @@ from cluster.data.converter import BUILT_IN, SET_POLICY, Converter
 from cluster.data.cut_off_turn import BLANK_REASONING
 from cluster.data.sample import Checked, Reading, Sample
 from cluster.data.text.generation import find_plain_prefill
+from cluster.data.text.markdown import blank_code
 from cluster.data.text.reasoning import REASONING_TAGS, tag_pattern
 from cluster.errors import IncompleteInput, InvalidInput
 from cluster.types import ChatWithTools, Conversation, Message, Stored
@@ -29,8 +30,6 @@ _OPENING_TAGS = {tags.closing: tags.opening for tags in REASONING_TAGS}
 _CONTROL_TAGS = {tags.opening for tags in REASONING_TAGS if tags.frame}
 _TAG = re.compile("|".join(f"{tag_pattern(tag)}()" for tag in _TAGS))
 """The number of the empty group says which tag matched. A group around a tag would be slower."""
-_CODE = re.compile(r"(?:^|(?<=[>\]]))[ \t]*```.*?```|`[^`\n]+`", re.DOTALL | re.MULTILINE)
-"""Markdown code. A block starts a line or follows a tag, unlike a fence that a text mentions."""
 
 
 class ReasoningSplit(NamedTuple):
@@ -65,8 +64,7 @@ def remove_earlier_reasoning(text: str) -> str:
     Such a turn was not cut off, so an unclosed tag after visible text is only a mention, and so is
     a tag in Markdown code outside the reasoning.
     """
-    prose = _CODE.sub(lambda code: " " * len(code[0]), text)
-    split, visible = _split(text, prose)
+    split, visible = _split(text, blank_code(text))
     return split.answer if split.closed else visible
 
 

@@ -191,6 +191,10 @@ def test_a_prompt_that_ends_in_reasoning_without_text_gets_no_empty_turn(complet
         "Format: `<think>...</think>` then answer.",
         '```python\nre.sub(r"<think>.*?</think>", "", text)\n```',
         '```python\nanswer = text.split("</think>")[-1]\n```',
+        '```python\ntext = text.replace("```", "")\nanswer = text.split("</think>")[-1]\n```',
+        'Old: ```python\nx = 0\n```\nNew: ``` python\nanswer = text.split("</think>")[-1]\n```',
+        'Parser:\r\n~~~python\r\nanswer = text.split("</think>")[-1]\r\n~~~',
+        "````md\n```python\nx = 0\n```\nIt ends at </think>.\n````",
     ],
 )
 async def test_tags_in_the_code_of_an_earlier_turn_stay(text, reasoning):
@@ -198,10 +202,21 @@ async def test_tags_in_the_code_of_an_earlier_turn_stay(text, reasoning):
     assert f"assistant: {text}\n" in prompt
 
 
-async def test_a_fence_that_earlier_reasoning_mentions_reveals_no_reasoning():
-    turn = answer("I will use a ```python block.\n</think>\n\n```python\nx = 1\n```")
-    [prompt] = await ask([[TASK, turn, THANKS, REPLY]])
-    assert "assistant: ```python\nx = 1\n```" in prompt
+@pytest.mark.parametrize("code", ["```python\nx = 1\n```", "Done~~~"])
+@pytest.mark.parametrize(
+    "reasoning",
+    [
+        "I will use a ```python block.\n</think>\n\n",
+        "Try: ```python\nx = 0\n```\nNo, 1.\n</think>\n\n",
+        "1. ```bash\n   ls\n   ```\n</think>\n\n",
+        "Draft:\n```python\nx = 0\nNo, 1.\n</think>\n\n",
+        "Draft:\n```python\nx = 0\n```</think>",
+        "Easy~~~\nHm.</think>",
+    ],
+)
+async def test_a_fence_in_earlier_reasoning_reveals_no_reasoning(reasoning, code):
+    [prompt] = await ask([[TASK, answer(reasoning + code), THANKS, REPLY]])
+    assert f"assistant: {code}\n" in prompt
 
 
 @pytest.mark.parametrize("role", ["ai", "model"])
