@@ -34,8 +34,8 @@ def iter_argument_forms(chat: Chat | ChatWithTools) -> Iterator[ChatWithTools]:
 def iter_ordinary_calls(chat: Chat | ChatWithTools) -> Iterator[ChatWithTools]:
     """Yield `chat` with ordinary calls in place of the assistant's, if it has any.
 
-    The second form has one call per turn, and no text beside it. Ids and types stay in both,
-    because the trainer chooses them.
+    The second form has one call per turn, and no text beside it. Ids, types and calls of
+    OpenAI's custom tools stay in both, because the trainer chooses them.
     """
     full_chat = to_chat_with_tools(chat)
     if not any(map(_is_call_turn, full_chat.messages)):
@@ -56,17 +56,22 @@ def _is_call_turn(message: Message) -> bool:
     return message["role"] == "assistant" and bool(message.get("tool_calls"))
 
 
+def _is_custom(call: Mapping[str, Any]) -> bool:
+    return call.get("type") == "custom"
+
+
 def _replace_calls(message: Message) -> Message:
     return {**message, "tool_calls": [*map(_replace_call, message["tool_calls"])]}
 
 
 def _replace_call(call: Mapping[str, Any]) -> Mapping[str, Any]:
-    # OpenAI's custom tools have no function, and the trainer chooses them.
-    return call if call.get("type") == "custom" else {**call, **_ORDINARY}
+    return call if _is_custom(call) else {**call, **_ORDINARY}
 
 
 def _keep_one_call(message: Message) -> Message:
-    return _replace_calls({**message, "content": "", "tool_calls": message["tool_calls"][:1]})
+    calls = message["tool_calls"]
+    kept = next(filter(_is_custom, calls), calls[0])
+    return _replace_calls({**message, "content": "", "tool_calls": [kept]})
 
 
 def _convert_arguments(chat: ChatWithTools, convert: Callable[[Any], Any]) -> ChatWithTools:

@@ -111,12 +111,13 @@ def test_a_call_without_the_type_that_a_template_needs_is_not_the_samples_fault(
 
 
 @pytest.mark.parametrize("template", ["llama3_1", "qwen3_5_think"])
-def test_a_call_of_a_custom_tool_is_not_the_samples_fault(template):
+@pytest.mark.parametrize("earlier", [[], CALLED["tool_calls"]], ids=["alone", "second"])
+def test_a_call_of_a_custom_tool_is_not_the_samples_fault(template, earlier):
     tokenizer = make_tokenizer(template)
     custom = {"id": "abcdef123", "type": "custom", "custom": {"name": "shell", "input": "ls"}}
     with pytest.raises(InvalidInput) as raised:
         ChatEncoder(tokenizer, len(tokenizer), 8192).encode(
-            [ASKED, answer("", tool_calls=[custom])]
+            [ASKED, answer("", tool_calls=[*earlier, custom])]
         )
     assert not raised.value.sample_fault
 
