@@ -136,16 +136,20 @@ def test_a_filtered_prompt_is_rejected_whatever_the_status(response):
 
 
 @pytest.mark.parametrize("status", [429, 502])
-def test_a_prompt_that_is_too_large_is_tried_attempts_times(status):
+def test_a_prompt_that_is_too_large_is_sent_eight_times_per_attempt(status):
     server = RejectingJudge(rejection(status, TOO_LARGE))
 
     assert server.score(8, attempts=3) == {0: SUBSTITUTE}
-    assert server.sent[0] == 3
+    assert server.sent[0] == 24
 
 
 @pytest.mark.parametrize("status", [429, 502])
-def test_a_prompt_that_is_too_large_for_one_key_of_a_gateway_gets_its_reward(status):
-    assert RejectingJudge(rejection(status, TOO_LARGE), n_times=1).score(8) == {}
+def test_prompts_that_are_too_large_for_one_of_a_gateways_two_keys_get_their_rewards(status):
+    def reject(server, i):
+        has_small_key = server.random.random() < 0.5
+        return rejection(status, TOO_LARGE) if i % 4 == 0 and has_small_key else None
+
+    assert SimulatedJudge(reject=reject).score(256) == {}
 
 
 def test_a_limit_that_every_request_exceeds_blames_no_sample():

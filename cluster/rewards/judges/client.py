@@ -49,6 +49,8 @@ from cluster.types import Message
 
 FIRST_PAUSE_S = 0.5
 """The delay before the first retry of a judge request. It doubles with each retry, up to 16 s."""
+KEY_TRIES = 8
+"""How often an attempt sends a request that is too large for a key. A gateway may have others."""
 TOP_LOGPROBS = 20
 """The default number of likeliest tokens per position, and the limit of OpenAI and vLLM."""
 COOLDOWN_S = 5.0
@@ -153,6 +155,7 @@ class JudgeClient:
             ConfigError: The server rejected the address, key, quota or token limit.
         """
         backoff = FIRST_PAUSE_S
+        key_tries_left = KEY_TRIES
         sent = [*map(to_openai_message, messages)]
         prompt = "\n".join(message["content"] for message in messages)
         while True:
@@ -190,6 +193,9 @@ class JudgeClient:
                 if refuses_prompt(body, sent):
                     self._raise_known_error(status, body, message, prompt)
                     may_pass = exceeds_key_limit(body) and may_retry
+                    key_tries_left -= 1
+                    if may_pass and key_tries_left:
+                        continue
                     return Completion("", False, message, is_rejected=True, may_pass=may_pass)
                 if not self._is_passing(status, headers, body):
                     self._raise_known_error(status, body, message, prompt)
