@@ -62,7 +62,8 @@ def remove_earlier_reasoning(text: str) -> str:
     """Return the text outside the reasoning of a turn that the policy has ended.
 
     Such a turn was not cut off, so an unclosed tag after visible text is only a mention, and so is
-    a tag in Markdown code outside the reasoning.
+    a tag in Markdown code outside the reasoning. Reasoning may leave a code block open, so a first
+    tag that closes and starts a line always counts.
     """
     split, visible = _split(text, blank_code(text))
     return split.answer if split.closed else visible
@@ -84,7 +85,9 @@ def _split(text: str, prose: str) -> tuple[ReasoningSplit, str]:
     for tag, start, end in found:
         if text[start - 1 : start] == "`" == text[end : end + 1] and text[end : end + 3] != "```":
             continue
-        if not expected and prose[start] != text[start]:
+        is_first_closing = start == found[0][1] and tag in _OPENING_TAGS
+        ends_prefill = is_first_closing and text.endswith("\n", 0, start)
+        if not expected and prose[start] != text[start] and not ends_prefill:
             continue
         is_word = tag in _CONTROL_TAGS and text.startswith(" ", end)
         if is_word and last_starts.get(_CLOSING_TAGS[tag], 0) < end:

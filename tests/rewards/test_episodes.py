@@ -192,8 +192,9 @@ def test_a_prompt_that_ends_in_reasoning_without_text_gets_no_empty_turn(complet
         '```python\nre.sub(r"<think>.*?</think>", "", text)\n```',
         '```python\nanswer = text.split("</think>")[-1]\n```',
         '```python\ntext = text.replace("```", "")\nanswer = text.split("</think>")[-1]\n```',
-        'Old: ```python\nx = 0\n```\nNew: ``` python\nanswer = text.split("</think>")[-1]\n```',
-        'Parser:\r\n~~~python\r\nanswer = text.split("</think>")[-1]\r\n~~~',
+        'Old: ```python\nx = 0\n```\nNew: ```python\nanswer = text.split("</think>")[-1]\n```',
+        'Parser:\r\n```python title="a.py"\r\nanswer = text.split("</think>")[-1]\r\n```.',
+        "Format:\n```\n<think>\nHm.\n</think>\n```",
         "````md\n```python\nx = 0\n```\nIt ends at </think>.\n````",
     ],
 )
@@ -202,21 +203,31 @@ async def test_tags_in_the_code_of_an_earlier_turn_stay(text, reasoning):
     assert f"assistant: {text}\n" in prompt
 
 
-@pytest.mark.parametrize("code", ["```python\nx = 1\n```", "Done~~~"])
+@pytest.mark.parametrize("closing", ["\n</think>\n\n", "</think>"])
+@pytest.mark.parametrize("code", ["```python\nx = 1\n```", "```\nx = 1\n```"])
 @pytest.mark.parametrize(
     "reasoning",
     [
-        "I will use a ```python block.\n</think>\n\n",
-        "Try: ```python\nx = 0\n```\nNo, 1.\n</think>\n\n",
-        "1. ```bash\n   ls\n   ```\n</think>\n\n",
-        "Draft:\n```python\nx = 0\nNo, 1.\n</think>\n\n",
-        "Draft:\n```python\nx = 0\n```</think>",
-        "Easy~~~\nHm.</think>",
+        "I will use a ```python block.",
+        "I will wrap it in ```python and ```.",
+        "Try: ```python\nx = 0\n```\nNo, 1.",
+        "1. ```bash\n   ls\n   ```",
+        "```python:a.py\nx = 0\n``` is wrong.",
+        "```x = 0```\nNo, 1.",
     ],
 )
-async def test_a_fence_in_earlier_reasoning_reveals_no_reasoning(reasoning, code):
-    [prompt] = await ask([[TASK, answer(reasoning + code), THANKS, REPLY]])
+async def test_a_fence_in_earlier_reasoning_reveals_no_reasoning(reasoning, closing, code):
+    [prompt] = await ask([[TASK, answer(reasoning + closing + code), THANKS, REPLY]])
     assert f"assistant: {code}\n" in prompt
+
+
+@pytest.mark.parametrize(
+    "turn", ["```python\nx = 0\n</think>\n\n```\nx = 1\n```", "```\nx = 0</think>```py\nx = 1\n```"]
+)
+async def test_earlier_reasoning_that_leaves_a_block_open_is_removed(turn):
+    [prompt] = await ask([[TASK, answer(turn), THANKS, REPLY]])
+    assert "x = 0" not in prompt
+    assert "x = 1" in prompt
 
 
 @pytest.mark.parametrize("role", ["ai", "model"])

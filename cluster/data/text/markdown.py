@@ -5,11 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+_STARTS_LINE_OR_FOLLOWS_TAG = r"(?:^|(?<=[>\]]))[ \t]*+"
+_ENDS_LINE_WITH_LANGUAGE = r"(?<!`)(?=`++\w++\r?$)"
+_STARTS_NO_SPAN = r"(?![^`\n<]*+`)"
 _FENCE = re.compile(
-    r"(?P<marks>(?<!`)`{3,}+|^~{3,}+)[ \t]*+(?P<language>[\w+#.-]*+)[ \t]*+(?=\r?$|<|\[/)",
+    f"(?:{_STARTS_LINE_OR_FOLLOWS_TAG}|{_ENDS_LINE_WITH_LANGUAGE})"
+    rf"(?P<marks>```++){_STARTS_NO_SPAN}(?P<language>[\w{{]?)",
     re.MULTILINE,
 )
-"""A fence ends its line or precedes a tag, unlike one that a sentence or a string mentions."""
+"""A fence, unlike backticks that a sentence or a string mentions."""
 _SPAN = re.compile(r"`[^`\n]+`")
 
 
@@ -28,7 +32,7 @@ def _iter_blocks(text: str) -> Iterator[tuple[int, int]]:
     """Yield the bounds of each closed block. A fence that names a language closes nothing."""
     opening: re.Match[str] | None = None
     for fence in _FENCE.finditer(text):
-        is_nested = opening and not fence["marks"].startswith(opening["marks"])
+        is_nested = opening and len(fence["marks"]) < len(opening["marks"])
         if is_nested:
             continue
         if opening and not fence["language"]:
