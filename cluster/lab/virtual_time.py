@@ -64,11 +64,23 @@ class _Selector(selectors.DefaultSelector):
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """An event loop that tells its selector how many executor jobs are running."""
+    """An event loop on the virtual clock."""
 
-    def __init__(self, selector: _Selector) -> None:
-        super().__init__(selector)
-        self._virtual_selector = selector
+    def __init__(self, clock: _Clock) -> None:
+        self._virtual_clock = clock
+        self._virtual_selector = _Selector(clock)
+        super().__init__(self._virtual_selector)
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Callable[..., object], *args: Any, **options: Any
+    ) -> asyncio.TimerHandle:
+        # asyncio fires a timer up to 1 ns early. A real clock moves on, but on this one a task
+        # that waits for the remainder would wait forever.
+        def call_on_time() -> None:
+            self._virtual_clock.now += max(when - self.time(), 0)
+            callback(*args)
+
+        return super().call_at(when, call_on_time, **options)
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any
@@ -102,7 +114,7 @@ def virtual_time(work_takes_time: bool = False, start: float | None = None) -> I
     real_loop = asyncio.events.new_event_loop
 
     def new_loop() -> asyncio.AbstractEventLoop:
-        return _Loop(_Selector(clock)) if clock.is_owner_thread() else real_loop()
+        return _Loop(clock) if clock.is_owner_thread() else real_loop()
 
     with (
         patch.object(time, "monotonic", clock),

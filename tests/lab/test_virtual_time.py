@@ -1,0 +1,24 @@
+"""The virtual clock of the tests and simulations."""
+
+import asyncio
+import time
+
+import pytest
+
+from cluster.lab.virtual_time import virtual_time
+
+
+@pytest.mark.parametrize("delay_s", [5e-12, 1e-10, 3600])
+def test_a_timer_never_fires_before_its_time(delay_s):
+    async def wait_until(deadline):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(deadline - time.monotonic()):
+                await asyncio.Event().wait()
+
+    async def measure_time_left():
+        deadline = time.monotonic() + delay_s
+        await asyncio.gather(wait_until(deadline), asyncio.sleep(0))
+        return deadline - time.monotonic()
+
+    with virtual_time(start=1000):
+        assert asyncio.run(measure_time_left()) <= 0
