@@ -13,6 +13,7 @@ passes while it polls.
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 import threading
 import time
@@ -70,6 +71,8 @@ class _Loop(asyncio.SelectorEventLoop):
         self._virtual_clock = clock
         self._virtual_selector = _Selector(clock)
         super().__init__(self._virtual_selector)
+        # After 194 days of uptime, adding asyncio's 1 ns has no effect, and no timer would be due.
+        self._clock_resolution = max(1e-9, 2 * math.ulp(clock.now))
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, **options: Any

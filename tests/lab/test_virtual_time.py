@@ -22,3 +22,15 @@ def test_a_timer_never_fires_before_its_time(delay_s):
 
     with virtual_time(start=1000):
         assert asyncio.run(measure_time_left()) <= 0
+
+
+def test_timers_fire_on_a_machine_that_has_been_up_for_a_year():
+    async def yield_until_set():
+        fired = asyncio.Event()
+        asyncio.get_running_loop().call_later(0, fired.set)
+        for _ in range(3):
+            await asyncio.sleep(0)
+        return fired.is_set()
+
+    with virtual_time(start=365 * 86_400):
+        assert asyncio.run(yield_until_set())
