@@ -72,7 +72,8 @@ def remove_earlier_reasoning(text: str) -> str:
 def _split(text: str, prose: str) -> tuple[ReasoningSplit, str]:
     """Return the split, and the answer that results if an unclosed tag after text is a mention.
 
-    `prose` is `text` with spaces over the parts in which a tag can only close open reasoning.
+    `prose` is `text` with spaces over its code. A tag there counts only if it closes open
+    reasoning, or if it is the first tag, closes and starts a line.
     """
     reasoning: list[str] = []
     answer: list[str] = []
@@ -85,14 +86,15 @@ def _split(text: str, prose: str) -> tuple[ReasoningSplit, str]:
     for tag, start, end in found:
         if text[start - 1 : start] == "`" == text[end : end + 1] and text[end : end + 3] != "```":
             continue
-        is_first_closing = start == found[0][1] and tag in _OPENING_TAGS
-        ends_prefill = is_first_closing and text.endswith("\n", 0, start)
-        if not expected and prose[start] != text[start] and not ends_prefill:
-            continue
         is_word = tag in _CONTROL_TAGS and text.startswith(" ", end)
         if is_word and last_starts.get(_CLOSING_TAGS[tag], 0) < end:
             continue
-        if tag == expected or (not position and tag in _OPENING_TAGS):
+        is_closing = tag in _CLOSING_TAGS.values()
+        is_first = start == found[0][1]
+        ends_prefill = is_first and is_closing and text.endswith("\n", 0, start)
+        if not expected and prose[start] != text[start] and not ends_prefill:
+            continue
+        if tag == expected or (not position and is_closing):
             prefill = prefill if expected else _OPENING_TAGS[tag]
             reasoning.append(text[position:start].strip())
             position = end

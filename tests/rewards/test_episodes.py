@@ -194,6 +194,9 @@ def test_a_prompt_that_ends_in_reasoning_without_text_gets_no_empty_turn(complet
         '```python\ntext = text.replace("```", "")\nanswer = text.split("</think>")[-1]\n```',
         'Old: ```python\nx = 0\n```\nNew: ```python\nanswer = text.split("</think>")[-1]\n```',
         'Parser:\r\n```python title="a.py"\r\nanswer = text.split("</think>")[-1]\r\n```.',
+        'Use this: ```c++ \nauto end = text.find("</think>");\n```',
+        '```python\nanswer = text.split("</think>")[-1]\n```\nTest:\n```python\nassert',
+        "R1 omits the opening `<think>`:\n```\nHm.\n</think>\n4\n```",
         "Format:\n```\n<think>\nHm.\n</think>\n```",
         "````md\n```python\nx = 0\n```\nIt ends at </think>.\n````",
     ],
@@ -222,7 +225,14 @@ async def test_a_fence_in_earlier_reasoning_reveals_no_reasoning(reasoning, clos
 
 
 @pytest.mark.parametrize(
-    "turn", ["```python\nx = 0\n</think>\n\n```\nx = 1\n```", "```\nx = 0</think>```py\nx = 1\n```"]
+    "turn",
+    [
+        "```python\nx = 0\n</think>\n\n```\nx = 1\n```",
+        "```\nx = 0</think>```py\nx = 1\n```",
+        "```python\nx = 0\nNo.</think>Here:\n```\nx = 1\n```\nThen:\n```sh\nls\n```",
+        "Draft: ```\nx = 0\n```\nNo.</think>Here:\n```\nx = 1\n```",
+        "I end with `</think>`.\n```python\nx = 0\n</think>\n\n```\nx = 1\n```",
+    ],
 )
 async def test_earlier_reasoning_that_leaves_a_block_open_is_removed(turn):
     [prompt] = await ask([[TASK, answer(turn), THANKS, REPLY]])
