@@ -96,8 +96,13 @@ def test_each_family_matches_transformers_in_float32(tmp_path, family, kernel_ca
     assert kernel_calls.count("gate_mul") == sum(name.endswith("MLP") for name in parts)
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("family", ["gemma2", "gemma3", "gemma4", "qwen3_5"])
+@pytest.mark.parametrize(
+    "family",
+    [
+        pytest.param(name, marks=pytest.mark.thorough if name == "gemma3" else pytest.mark.slow)
+        for name in ("gemma2", "gemma3", "gemma4", "qwen3_5")
+    ],
+)
 def test_bfloat16_is_batch_invariant_and_as_accurate_as_transformers(tmp_path, family):
     engine = load_engine(save(tmp_path, family), **BFLOAT16, head_dtype="float32", max_tokens=120)
     if engine.info.forward == "alone":

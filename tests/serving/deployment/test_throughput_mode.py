@@ -18,7 +18,7 @@ from support.serving import config_file
 
 from cluster.serving.deployment.local_cluster import free_port
 
-pytestmark = [pytest.mark.ray, pytest.mark.core]
+pytestmark = pytest.mark.ray
 GRPC_LIMIT = 4 * 2**20
 UV_RUN = '"$@" & trap "kill $!" TERM; wait $! || wait $!'
 """The script `run` of a shell named `uv`. Ray recognizes uv by these two words."""
@@ -111,6 +111,7 @@ def run_beside(service, words, status=0):
     return program.log
 
 
+@pytest.mark.core
 def test_serve_reports_its_replicas_and_uploads_nothing(service):
     assert "\nreward: 1 replica on cpu" in service.log
     assert "Traceback" not in service.log
@@ -144,6 +145,7 @@ def test_status_sleep_and_wake_work(service):
     assert json.loads(output.splitlines()[-1])["status"] == "RUNNING"
 
 
+@pytest.mark.core
 def test_a_call_of_8192_long_samples_gets_every_reward(service):
     run_beside(service, [sys.executable, "-c", LARGE_CALL])
 
@@ -162,6 +164,7 @@ def test_the_weights_can_be_updated(service):
 
 
 @pytest.mark.stops("service")
+@pytest.mark.core
 def test_a_signal_stops_the_service(service):
     [command] = psutil.Process(service.pid).children()
 
