@@ -29,6 +29,7 @@ HERE = Path(__file__).resolve().parent
 RAY = (sys.executable, str(HERE / "patient_nodes.py"))
 HEAD_NODE_ID = "f" * 51 + "00000"
 """The id that Ray's local node provider expects of the head node."""
+HEAD_NODE_TYPE = "ray.head.default"
 ROLE = "reward-cluster/role"
 STORE_BYTES = 150 * 2**20
 TIMEOUT_S = 300.0
@@ -74,6 +75,8 @@ def _run_head(port: int, config: dict[str, Any], flags: tuple[str, ...]) -> Iter
             "RAY_FAKE_CLUSTER": "1",
             "RAY_enable_autoscaler_v2": "1",
             "RAY_CLOUD_INSTANCE_ID": HEAD_NODE_ID,
+            # Without it, an autoscaler that starts later than the head never adds a node.
+            "RAY_NODE_TYPE_NAME": HEAD_NODE_TYPE,
             "RAY_OVERRIDE_NODE_ID_FOR_TESTING": HEAD_NODE_ID,
             "AUTOSCALER_UPDATE_INTERVAL_S": os.environ.get("AUTOSCALER_UPDATE_INTERVAL_S", "1"),
             "RAY_worker_niceness": "0",
@@ -122,9 +125,9 @@ def _make_config(port: int, max_nodes: int, gpus: int, idle_s: float) -> dict[st
     return {
         "cluster_name": "autoscaling-check",
         "provider": provider,
-        "head_node_type": "ray.head.default",
+        "head_node_type": HEAD_NODE_TYPE,
         "available_node_types": {
-            "ray.head.default": {"resources": {"CPU": 1}, "node_config": {}, "max_workers": 0},
+            HEAD_NODE_TYPE: {"resources": {"CPU": 1}, "node_config": {}, "max_workers": 0},
             "gpu": {
                 "resources": gpu_node,
                 "labels": {ROLE: "replica"},
