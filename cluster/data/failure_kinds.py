@@ -26,6 +26,14 @@ BEHIND_GATEWAY = " (HTTP status 502 or 504)"
 """Ends the message of an outage that the response itself may cause, as an endless program does."""
 VALUE_ERROR = RAISED.format("ValueError")
 """The message of a plain ValueError that wraps no other exception."""
+CALLS_AT_FAULT = (
+    "The cause is a malformed tool call, or a turn with more than one call or with text beside it; "
+    "give such samples a reward with `if_failed` or `failed`"
+)
+"""Ends the error for a chat that a template would accept with ordinary calls.
+
+Hooks and services of other releases look for this text, so do not reword it.
+"""
 
 _RECURSION_ERROR = RAISED.partition("{}")[0] + "RecursionError"
 _PREFIXES = re.compile(
@@ -61,6 +69,7 @@ class Failure(Enum):
     VALUE_ERROR = auto()
     RECURSION_ERROR = auto()
     GATEWAY = auto()
+    CALLS_AT_FAULT = auto()
     UNFLAGGED_SAMPLE_FAULT = auto()
     OTHER = auto()
 
@@ -83,6 +92,8 @@ def classify(result: object) -> Failure | None:
     for opening, kind in _OPENINGS.items():
         if cause.startswith(opening):
             return kind
+    if result.code == InvalidInput.code and message.endswith(CALLS_AT_FAULT):
+        return Failure.CALLS_AT_FAULT
     if result.code == InvalidInput.code and _UNFLAGGED_SAMPLE_FAULTS.search(message):
         return Failure.UNFLAGGED_SAMPLE_FAULT
     return _classify_worker_error(result, message)

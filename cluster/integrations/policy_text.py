@@ -13,8 +13,10 @@ from typing import Any
 from cluster.data.calls_in_flight import track_call
 from cluster.data.conversation import Reader
 from cluster.data.converter import Converter, Reading
+from cluster.data.failure_kinds import Failure, classify
+from cluster.data.failures import component_error
 from cluster.data.results import catch_invalid
-from cluster.data.text.tools_as_text import CALLS_AT_FAULT, write_tools_as_text
+from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.data.trainer_values import RESENDS_TOOLS, add_trainer_values
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.calls import check_fields
@@ -94,7 +96,8 @@ def _get_conversation(sample: Sample) -> Any:
 def _is_rejected(result: Score | RewardError | None) -> bool:
     """Return whether a sample was invalid, even if a substitute hides that its calls were."""
     if isinstance(result, Score):
-        return any(CALLS_AT_FAULT in part.message for part in result.components.values())
+        errors = [component_error(part) for part in result.components.values() if part.code]
+        return Failure.CALLS_AT_FAULT in map(classify, errors)
     return type(result) is InvalidInput
 
 

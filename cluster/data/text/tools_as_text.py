@@ -8,11 +8,6 @@ from typing import Any
 from cluster.data.media import MEDIA_KEYS
 from cluster.types import Chat, ChatWithTools, Message
 
-CALLS_AT_FAULT = (
-    "The cause is a malformed tool call, or a turn with more than one call or with text beside it"
-)
-"""Part of the error for a chat that a template would accept with ordinary calls."""
-
 
 def write_tools_as_text(chat: Chat | ChatWithTools) -> list[Message]:
     """Return `chat` with its definitions, calls and results between tags, as Qwen writes them."""

@@ -17,10 +17,10 @@ from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 from cluster.data.conversation import normalize_role
+from cluster.data.failure_kinds import CALLS_AT_FAULT
 from cluster.data.files.saved_tools import LEFT_OUT
 from cluster.data.results import catch_invalid
 from cluster.data.serialized import load_json
-from cluster.data.text.tools_as_text import CALLS_AT_FAULT
 from cluster.engine.encoding.rendering import to_chat_with_tools
 from cluster.engine.encoding.template_roles import has_role
 from cluster.engine.encoding.tool_calls import has_nameless_call, iter_ordinary_calls
@@ -274,10 +274,7 @@ def _parse_arguments(messages: list[Any]) -> list[Any] | None:
 def _blame_calls(error: InvalidInput) -> InvalidInput:
     if error.sample_fault:
         return error
-    return InvalidInput(
-        f"{error.message.rstrip('.!')}. {CALLS_AT_FAULT}; give such samples a reward with "
-        "`if_failed` or `failed`"
-    ).blame_sample()
+    return InvalidInput(f"{error.message.rstrip('.!')}. {CALLS_AT_FAULT}").blame_sample()
 
 
 def _build_error(part: _Part, chat: ChatWithTools) -> InvalidInput:
