@@ -21,6 +21,7 @@ from typing import Any
 from cluster.data.conversation import as_list
 from cluster.data.converter import Converter
 from cluster.data.failures import CircuitBreaker
+from cluster.data.group_ids import Groups
 from cluster.data.results import Failed, rewards_of, select_rewards
 from cluster.data.trainer_values import add_trainer_rewards
 from cluster.errors import ConfigError, RewardError
@@ -183,13 +184,16 @@ class HookService:
         failed: Failed = "raise",
         component: str | None = None,
         fields: Fields = None,
+        *,
+        groups: Groups = None,
     ) -> list[float | None]:
         """Score the conversations and return each one's total reward, or only `component`.
 
         `failed` is the reward for a sample that itself causes scoring to fail; see `rewards_of`.
-        `fields` has extra data for each sample, such as a reference answer.
+        `fields` has extra data for each sample, such as a reference answer. `groups` has each
+        sample's group id, for group rewards; send each group in one call.
         """
-        results = self.score(conversations, **build_call_options(component, fields))
+        results = self.score(conversations, **build_call_options(component, fields, groups=groups))
         return self.columns.select(results, failed, component, unrouted=None)
 
     def rewards_by_name(
@@ -199,12 +203,15 @@ class HookService:
         components: Sequence[str],
         fields: Fields = None,
         phase: Phase | None = None,
+        *,
+        groups: Groups = None,
     ) -> dict[str, list[float | None]]:
         """Score the conversations and return a list of rewards for each of `components`.
 
         The total rewards are under the key "".
         """
-        results = self.score(conversations, **build_call_options(None, fields, phase=phase))
+        options = build_call_options(None, fields, phase=phase, groups=groups)
+        results = self.score(conversations, **options)
         return self.columns.select_each(results, failed, components)
 
     async def rewards_async(
@@ -215,10 +222,12 @@ class HookService:
         fields: Fields = None,
         step: int | None = None,
         phase: Phase | None = None,
+        *,
+        groups: Groups = None,
     ) -> list[float | None]:
         """Return rewards like `rewards`, asynchronously. See `Client.score` for the options."""
         results = await self.score_async(
-            conversations, **build_call_options(component, fields, step, phase)
+            conversations, **build_call_options(component, fields, step, phase, groups)
         )
         return self.columns.select(results, failed, component, unrouted=None)
 
@@ -293,14 +302,18 @@ def read_patience_s() -> float:
 
 
 def build_call_options(
-    component: str | None, fields: Fields, step: int | None = None, phase: Phase | None = None
+    component: str | None,
+    fields: Fields,
+    step: int | None = None,
+    phase: Phase | None = None,
+    groups: Groups = None,
 ) -> dict[str, Any]:
     """Return the keyword arguments for a client's `score` method, omitting those that are None.
 
     `component` names the only reward to compute. With None, the service computes the total.
     """
     rewards = None if component is None else [component]
-    options = {"fields": fields, "rewards": rewards, "step": step, "phase": phase}
+    options = {"fields": fields, "rewards": rewards, "step": step, "phase": phase, "groups": groups}
     return {name: value for name, value in options.items() if value is not None}
 
 

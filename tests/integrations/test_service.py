@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 
+import numpy as np
 import pytest
 from starlette.responses import Response
 from support.http import made_score
@@ -207,3 +208,15 @@ def test_a_hook_uses_only_the_named_application(scorer, monkeypatch, name, is_fo
         monkeypatch.setattr(locate, "DEFAULT_URL", f"http://{host}:{port}")
         with nullcontext() if is_found else pytest.raises(NotReady, match="none of that name"):
             assert len(HookService().score([CHAT])) == 1
+
+
+@pytest.mark.parametrize("groups", [None, ["a", "a", "b", "b"], np.array([0, 0, 1, 1])])
+def test_every_method_for_rewards_sends_the_groups(url, scorer, reward, groups):
+    chats = [CHAT] * 4
+    expected = [reward(CHAT)] * 4
+
+    assert hook_service().rewards(chats, groups=groups) == expected
+    assert asyncio.run(hook_service().rewards_async(chats, groups=groups)) == expected
+    assert hook_service().rewards_by_name(chats, "raise", [], groups=groups) == {"": expected}
+
+    assert scorer.groups == [[] if groups is None else list(groups)] * 3
