@@ -27,6 +27,7 @@ from cluster.data.media import (
     list_images,
     without_media,
 )
+from cluster.data.pad_runs import shorten_messages
 from cluster.data.response import Response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
@@ -62,6 +63,8 @@ def apply_media_setting(
     """Return the parsed `response` of a sample as the rule, function or judge `name` gets it."""
     if isinstance(response, InvalidInput) or sample.reading is None:
         return response
+    if plan.rewards[name].judge and (shortened := shorten_messages(response.messages)):
+        response = replace(response, messages=shortened)
     messages = sample.reading.messages
     if name in plan.image_judges:
         messages = [*map(_unwrap_images, messages)]

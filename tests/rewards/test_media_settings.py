@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import html
 import io
 import json
 
@@ -17,11 +18,13 @@ from cluster.data.conversation import Reader, check_messages
 from cluster.data.failures import component_error
 from cluster.data.group_ids import hash_prompt
 from cluster.data.images import MAX_IMAGE_BYTES, ImageEncoder
+from cluster.data.response import parse_response
+from cluster.data.sample import Sample
 from cluster.data.text.query import split_query
 from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.errors import InvalidInput, TooLong
 from cluster.rewards.components import Components, Question
-from cluster.rewards.media import find_media_error, list_placeholder_scores
+from cluster.rewards.media import apply_media_setting, find_media_error, list_placeholder_scores
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.validation import find_reward_problems
 from cluster.types import Score
@@ -106,6 +109,23 @@ def test_rejected_images_are_at_fault_only_if_the_judge_takes_one(earlier, setti
     (*_, result), _ = judge([*earlier, EPISODE], rate, concurrency=1, **settings)
     assert result.code == code
     assert component_error(result).sample_fault == bool(limit)
+
+
+def test_a_judge_gets_one_pad_for_a_run_that_the_policy_did_not_write():
+    run = "<|image_pad|>" * 3
+    _, [request] = judge(
+        [(f"Q{run}", f"A{run}")], media="ignore", prompt="{{ chat }} {{ response }}"
+    )
+    assert html.unescape(request[-1]["content"]) == f"Q<|image_pad|> A{run}"
+
+
+def test_a_function_gets_the_run_of_pads_that_a_judge_does_not():
+    question = "Look: " + "<|image_pad|>" * 3
+    rewards = {"f": {"call": "my_rewards:score"}}
+    plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
+    sample = Sample.of((question, "Red."))
+    response = apply_media_setting(plan, "f", sample, parse_response(sample))
+    assert response.messages == [shown_text(question)]
 
 
 @pytest.mark.parametrize("kind", ["png", "jpeg", "webp"])

@@ -259,6 +259,18 @@ def test_prompts_that_differ_in_their_image_are_different_groups(client):
 
 
 @pytest.mark.usefixtures("hooks")
+def test_a_run_of_pads_gets_the_reward_of_one_pad(client):
+    one = TEMPLATED.format(IMAGE)
+    chats = [(one, "red"), (one.replace("<|image_pad|>", "<|image_pad|>" * 16384), "red")]
+    for use in ("model", "text_model"):
+        fields = [{"use": use}] * 2
+        first, second = client.score(chats, fields=fields)
+        assert first.n_tokens == second.n_tokens
+        assert first.reward == second.reward
+        assert service.hook_service().rewards(chats, fields=fields) == [first.reward] * 2
+
+
+@pytest.mark.usefixtures("hooks")
 def test_a_placeholder_keeps_its_reward_and_warns_once(url, caplog):
     def run(use, marker=IMAGE, response="red"):
         text = TEMPLATED.format(marker)

@@ -24,6 +24,7 @@ from cluster.config import EngineConfig
 from cluster.data.conversation import Checked, Reader, slice_chat
 from cluster.data.converter import Converter
 from cluster.data.judge_input import JudgeInput
+from cluster.data.pad_runs import shorten_text
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.engine.checkpoint import load_config, resolve_bos_policy, resolve_max_tokens
@@ -490,7 +491,7 @@ class ChatEncoder:
         check = partial(reject_oversized_text, max_tokens=self.max_tokens)
         text = sample.body if sample.form == "text" else sample.text_prompt
         if text and not self._inputs.answer_only:  # Reasoning does not count.
-            check(text)  # before it is parsed
+            check(shorten_text(text))  # before it is parsed
         return self._inputs.prepare(sample, reader, check)
 
     def _encode_templated(self, text: str) -> TokenIds:

@@ -9,6 +9,7 @@ from cluster.data.conversation import Checked, Reader
 from cluster.data.converter import SET_POLICY, Converter, Reading
 from cluster.data.final_answer import remove_reasoning
 from cluster.data.media import has_media
+from cluster.data.pad_runs import shorten_reading
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.data.text.frames import begins_templated
@@ -66,7 +67,7 @@ class Inputs:
         """Return what the turns of a sample are cut from. Raises InvalidInput."""
         if self.converter is None and begins_templated(sample.text_prompt or ""):
             return "".join(sample.body)  # With `retemplate: never`, its turns stay text.
-        return self._fit_tools(self._read(sample, Reader(None)))
+        return self._fit_tools(shorten_reading(self._read(sample, Reader(None))))
 
     def prepare(
         self, sample: Sample, reader: Reader, check: Callable[[Checked], None] | None = None
@@ -81,6 +82,7 @@ class Inputs:
         reading = self._read(sample, reader)
         if self.answer_only:
             reading = remove_reasoning(sample, reading)
+        reading = shorten_reading(reading)
         if check:
             check(reading.verbatim or reading.chat)
         return self._adapt(reading)
