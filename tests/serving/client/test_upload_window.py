@@ -147,6 +147,22 @@ async def test_a_silent_service_is_given_up_after_about_the_patience():
             await score_through(lambda *_: asyncio.Future(), [("1", "x" * MB)], patience_s=600)
 
 
+@pytest.mark.parametrize("deadline_s", [210, 300])
+async def test_a_silent_connection_leaves_time_for_a_retry_before_the_deadline(network, deadline_s):
+    healthy = network._forward
+
+    async def vanish_once(*_, **__):
+        network._forward = healthy
+        await asyncio.Future()
+
+    network._forward = vanish_once
+
+    async with AsyncHttpClient(URL) as client:
+        results = await client.score([("1", "x" * MB)], deadline_s=deadline_s)
+
+    assert rewards_of(results) == [1]
+
+
 async def test_small_bodies_take_turns_once_they_have_been_too_slow(network):
     network.serve(body_timeout_s=5)
     network.bytes_per_s = 20_000

@@ -329,9 +329,10 @@ class Exchange:
         grace_s = min(self._call_traits.poll_grace_s, max(patience_left_s, POLL_GRACE_S))
         if self._polling.token or self._upload.n_bytes < MIN_BODY_BYTES:
             return grace_s
-        # Buffers on the way may hide the whole upload. Half of the patience remains for retries.
+        # Buffers on the way may hide the whole upload. Half of the time remains for retries.
+        time_left_s = min(patience_left_s, self.left_s, DEFAULT_TIMEOUT_S)
         upload_s = self._upload.n_bytes / MIN_UPLOAD_BYTES_PER_S
-        return grace_s + min(upload_s, patience_left_s / 2, DEFAULT_TIMEOUT_S / 2)
+        return grace_s + min(upload_s, time_left_s / 2)
 
     def _limit_timeout(self, seconds: float) -> float:
         """Return a timeout within the patience, or just past the deadline."""
