@@ -1,7 +1,7 @@
 """The printed configs, the flags and the docs are all derived from the config classes."""
 
 import re
-from dataclasses import FrozenInstanceError, fields
+from dataclasses import FrozenInstanceError, fields, is_dataclass
 from pathlib import Path
 from unittest.mock import patch
 
@@ -12,8 +12,10 @@ from click.testing import CliRunner
 from cluster import EngineConfig
 from cluster.cli import main
 from cluster.cli.config import CONFIGS, config_class
+from cluster.config.given import is_given
 from cluster.config.loader import config_fields, load_yaml, markdown_table, parse_config
 from cluster.rlhf.config import LoraSettings, PpoRun, TrainConfig
+from cluster.rlhf.default_rates import get_pretrained_rate
 from cluster.rlhf.training import run as training
 from cluster.serving.deployment.serve_config import LOCAL, iter_reward_apps, load_config_file
 
@@ -27,20 +29,44 @@ def printed(command):
     return done.output
 
 
+def meaning_of(config):
+    """Return each setting's value, and the marks of a default that adapts, which `==` ignores."""
+    if not is_dataclass(config):
+        return config, get_pretrained_rate(config)
+    return {
+        field.name: (meaning_of(getattr(config, field.name)), is_given(config, field.name))
+        for field in fields(config)
+    }
+
+
 @pytest.mark.parametrize(("name", "cls"), CLASSES.items())
 def test_the_printed_config_is_the_default_with_every_key_explained(tmp_path, name, cls):
     file = tmp_path / "config.yaml"
     file.write_text(printed(f"config {name}"))
     values = yaml.safe_load(file.read_text())
-    default = cls()
+    default = parse_config(cls, {})
     if name == "serve":  # The settings are nested in a Serve file, with the values of --local.
         [(app, _)], [(_, default)] = (
             iter_reward_apps(load_config_file(path)) for path in (file, LOCAL)
         )
         values = app.args
-    assert parse_config(cls, values) == default
-    assert list(values) == [field.name for field in fields(cls)]
+    assert meaning_of(parse_config(cls, values)) == meaning_of(default)
+    assert list(values) == [field.name for field in fields(cls) if is_given(default, field.name)]
     assert all(field.help for field in config_fields(cls))
+
+
+def test_a_default_that_adapts_is_printed_as_a_comment():
+    assert "\n# processes: 1\n" in printed("config rewards")
+
+
+@pytest.mark.parametrize(("name", "section"), [("rewards", "judge"), ("train", "lora")])
+def test_an_uncommented_section_means_the_same_as_an_empty_one(name, section):
+    [keys] = re.findall(rf"\n{section}: null\n((?:# [ #] .*\n)+)", printed(f"config {name}"))
+    values = load_yaml(f"{section}:\n" + re.sub("(?m)^# ", "", keys))
+
+    copied = parse_config(CLASSES[name], values)
+
+    assert meaning_of(copied) == meaning_of(parse_config(CLASSES[name], {section: {}}))
 
 
 def test_every_packaged_example_is_printed_by_a_name_and_its_keys_are_known():

@@ -31,7 +31,9 @@ CONFIGS: dict[str, tuple[str | None, str | None]] = {
 def config(name: str, example: bool) -> None:
     """Print the settings of NAME as commented YAML, with every key and its default.
 
-    Save the output, edit the keys that you need, and delete the rest. NAME is one of:
+    Save the output, edit the keys that you need, and delete the rest. A key that is commented out
+    adapts by itself, and setting it fixes its value. A section that is off is commented out too,
+    so such a key in it has two `#`. NAME is one of:
 
     \b
       serve, train, ppo, raft, dpo

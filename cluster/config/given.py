@@ -69,5 +69,11 @@ def is_given(config: TracksOmitted, name: str) -> bool:
     return name not in _get_omitted(config)
 
 
+def has_adaptive_default(cls: type[Any], name: str) -> bool:
+    """Return whether leaving out the setting `name` of `cls` differs from giving its default."""
+    default = next(field.default for field in fields(cls) if field.name == name)
+    return isinstance(default, DefaultInt | DefaultFloat)
+
+
 def _get_omitted(config: TracksOmitted) -> tuple[str, ...]:
     return getattr(config, "_omitted", ())

@@ -23,7 +23,7 @@ from typing import Annotated, Any, TypeVar
 
 from annotated_types import Ge, Gt, Interval, MinLen
 
-from cluster.config.given import TracksOmitted, is_given
+from cluster.config.given import TracksOmitted, has_adaptive_default, is_given
 from cluster.credentials import redact
 from cluster.errors import ConfigError
 
@@ -407,20 +407,25 @@ def commented_yaml(cls: type[Any], default: Any = None, indent: int = 0) -> str:
     lines: list[str] = []
     hidden: tuple[str, ...] | None = None
     for field in config_fields(cls, default):
+        is_omitted = _is_omitted(cls, default, field.path)
         if hidden is not None and field.path[: len(hidden)] == hidden:
-            lines.append(_format_key_line(field, commented=True))
+            line = _format_key_line(field, commented=True)
+            # Such a key must stay a comment when the user uncomments its section.
+            lines.append(f"# {line}" if is_omitted else line)
             continue
         hidden = field.path if field.type == "section" and field.default is None else None
         lines += _format_comment(field, YAML_WIDTH - indent)
-        lines.append(_format_key_line(field, commented=_is_omitted(default, field.path)))
+        lines.append(_format_key_line(field, commented=is_omitted))
     return textwrap.indent("\n".join(lines), " " * indent) + "\n"
 
 
-def _is_omitted(config: Any, path: tuple[str, ...]) -> bool:
+def _is_omitted(cls: type[Any], config: Any, path: tuple[str, ...]) -> bool:
     """Return whether writing a key's default would change its meaning; see `given.py`."""
     for name in path[:-1]:
         config = getattr(config, name, None)
-    return isinstance(config, TracksOmitted) and not is_given(config, path[-1])
+    if isinstance(config, TracksOmitted):
+        return not is_given(config, path[-1])
+    return has_adaptive_default(_find_section(cls, path[:-1]), path[-1])
 
 
 def markdown_table(cls: type[Any], *, without: tuple[str, ...] = ()) -> str:
