@@ -125,7 +125,7 @@ UNREADABLE_INPUTS = [
     ("some-org/some-data:test", "some-org/some-data:test is neither a local file nor"),
     (b"\n \n", "has no rows"),
     (b'{"a": 1,\n"b": }', "as multi-line JSON objects, starting at line 1:"),
-    (b"Run 7,,\nMay,,\nid,Prompt,Response\n1,Hi,Yes\n", "title .'Run 7'.* line 3; delete the"),
+    (b'Run 7,,\nid,Prompt,Response\n1,Hi,"Yes\n', "as CSV, starting at line 3:"),
     (b'a,b\n1,"x\n2,y\n', "as CSV, starting at line 2:"),
     (b"a,b\n1,\xe9\n", r"not UTF-8 \(byte 0xe9 in line 2\); save it as 'CSV UTF-8'"),
     (b"PK\3\4\0\0\0\0", "is a zip or Excel file"),
@@ -206,6 +206,60 @@ def test_a_csv_output_is_a_table_that_pandas_and_the_reader_read(name):
         {"response": text, "reward": "0.1", "rewards": None},
         {"response": None, "reward": None, "rewards": "[1.5, null]"},
     ]
+
+
+TITLES = [
+    "Run 7\n",
+    "Run 7{0}{0}\nMay{0}{0}\n{0}{0}\n",
+    "\nRun 7, May, Rome\t|;\n\n",
+    "Exported by:{0}Ann{0}\n",
+    "Run 7{0}{0}May\n",
+    "{0}Run 7{0}\n",
+    '"Run 7\nof May"{0}{0}\n',
+    '"Run 7" of May\n',
+    "sep={0}\nRun 7\n",
+]
+
+
+@pytest.mark.parametrize("title", TITLES)
+@pytest.mark.parametrize(
+    ("delimiter", "newline", "encoding", "suffix"),
+    [
+        (",", "\n", "utf-8", "csv"),
+        (";", "\r\n", "utf-8-sig", "csv"),
+        ("\t", "\r\n", "utf-16", "txt"),
+    ],
+)
+def test_title_lines_are_skipped_with_one_warning(
+    title, delimiter, newline, encoding, suffix, tmp_path, caplog
+):
+    table = 'id{0}Prompt{0}Response\n1{0}Hi{0}"Yes\nNo"\n2{0}Hi\n'
+    text = (title + table).format(delimiter).replace("\n", newline)
+    path = save_bytes(text.encode(encoding), str(tmp_path / f"rows.{suffix}"))
+    header_line = title.count("\n") + 1
+
+    row, broken = read_rows(path)
+
+    assert row == Row(header_line + 1, {"id": "1", "Prompt": "Hi", "Response": "Yes\nNo"})
+    assert broken.number == header_line + 3
+    assert list(read_rows(path)) == [row, broken]
+    [warning] = caplog.messages
+    assert f"column names in line {header_line}." in warning
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("q,a\nquestion,answer\n", {"q": "question", "a": "answer"}),
+        (",q,a\n0,question,answer\n", {"index": "0", "q": "question", "a": "answer"}),
+        ('q,a\nx,"y\ninput;output;z\n"\n', {"q": "x", "a": "y\ninput;output;z\n"}),
+        ("q,a\nx;y;input;output;z,b\n", {"q": "x;y;input;output;z", "a": "b"}),
+        ("prompt\ninput|output\n", {"prompt": "input|output"}),
+    ],
+)
+def test_a_header_is_no_title_because_a_row_has_column_names(text, values, caplog):
+    assert read_values(save_bytes(text.encode(), "rows.csv")) == [values]
+    assert not caplog.messages
 
 
 def test_a_title_above_unknown_column_names_is_suggested_as_the_cause():

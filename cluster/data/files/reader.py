@@ -16,23 +16,32 @@ import csv
 import gzip
 import io
 import json
+import logging
 import lzma
 import re
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import chain, islice
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import Any, BinaryIO, cast
 
 from cluster.data.files.arrow_rows import build_row_decoder
-from cluster.data.files.columns import NAMES, normalize_name
+from cluster.data.files.csv_titles import (
+    DELIMITERS,
+    Header,
+    count_known_columns,
+    find_header_below_title,
+)
 from cluster.data.files.input_files import InputFile, find_input
 from cluster.data.files.jsonl import BrokenRow, Row, to_json_line
 from cluster.data.files.trainer_logs import LISTS_STEPS, split_step
 from cluster.data.limits import MAX_PARSED_NESTING, is_too_deep, make_nesting_error
 from cluster.data.trainer_messages import without_nulls
 from cluster.errors import ConfigError, InvalidInput, install_hint
+
+logger = logging.getLogger(__name__)
 
 _BOM = b"\xef\xbb\xbf"
 _ARROW_STREAM = b"\xff\xff\xff\xff"
@@ -275,9 +284,8 @@ def _file_rows(file: InputFile) -> Iterator[NumberedRow]:
             yield from enumerate(_array_rows(file.name, data.read()), 1)
         elif first[:1] == b"{" and first.rstrip()[-1:] in b"{[," and more and not next_is_row:
             yield from _indented_rows(file.name, data.read())
-        elif not next_is_row and (delimiter := _detect_delimiter(file.name, first)):
-            spaced = first.count(delimiter.encode() + b" ") == first.count(delimiter.encode())
-            yield from _table_rows(file.name, data, delimiter, spaced)
+        elif not next_is_row and (header := _find_header(file.name, _peek(data))):
+            yield from _table_rows(file.name, data, header)
         else:
             yield from _checked_lines(file.name, _lines(data))
 
@@ -389,19 +397,39 @@ def _indented_rows(name: str, data: bytes) -> Iterator[NumberedRow]:
         ) from None
 
 
+def _find_header(name: str, head: bytes) -> Header | None:
+    """Return where the table in a file that starts with `head` begins, or None if it has none."""
+    first = head.removeprefix(_BOM).lstrip().partition(b"\n")[0]
+    delimiter = _detect_delimiter(name, first)
+    whole_lines = head if len(head) < _PEEK_BYTES else b"".join(head.splitlines(True)[:-1])
+    if not first.startswith(b"{"):
+        start = whole_lines.decode("utf-8-sig", "replace")
+        if header := find_header_below_title(start, delimiter or ","):
+            _warn_about_title(name, header.line)
+            return header
+    return Header(1, first.decode("utf-8", "replace"), delimiter) if delimiter else None
+
+
+@lru_cache(maxsize=256)
+def _warn_about_title(name: str, line: int) -> None:
+    logger.warning(
+        "%s has its column names in line %d. The lines above are skipped as a title.", name, line
+    )
+
+
 def _detect_delimiter(name: str, first: bytes) -> str:
     """Return the delimiter in the first line of a table, or "" if that line is not a header."""
     header = first.decode("utf-8", "replace").strip("\r")
     if header.startswith("sep="):
         return header[4:5]
-    delimiter = max(",;\t|", key=header.count)
+    delimiter = max(DELIMITERS, key=header.count)
     cells = [cell.strip("\"' ") for cell in header.split(delimiter)]
     has_names = len(cells) > 1 and all(len(cell) <= _MAX_COLUMN_NAME_CHARS for cell in cells)
     is_table = _COMPRESSED_NAME.sub("", name).endswith((".csv", ".tsv"))
     return delimiter if is_table or (has_names and not first.startswith(b"{")) else ""
 
 
-def _table_rows(name: str, data: Any, delimiter: str, spaced: bool) -> Iterator[NumberedRow]:
+def _table_rows(name: str, data: Any, header: Header) -> Iterator[NumberedRow]:
     """Yield the rows of a CSV file. An empty cell is null.
 
     The encoding and line endings of the whole file are checked first, so the data is buffered. The
@@ -424,7 +452,10 @@ def _table_rows(name: str, data: Any, delimiter: str, spaced: bool) -> Iterator[
         text: Iterable[str] = io.TextIOWrapper(copy, "utf-8-sig", newline="")
         if only_crlf:  # all line endings are CRLF, including those inside cells
             text = (line.replace("\r\n", "\n") for line in text)
-        yield from _parse_csv(name, text, delimiter, spaced)
+        # A title's lines are emptied, so that the others keep their numbers.
+        text = (line if number >= header.line else "" for number, line in enumerate(text, 1))
+        spaced = header.text.count(f"{header.delimiter} ") == header.text.count(header.delimiter)
+        yield from _parse_csv(name, text, header.delimiter, spaced)
 
 
 def _parse_csv(
@@ -451,17 +482,12 @@ def _parse_csv(
                         "column name"
                     )
             elif len(cells) < len(header) or any(cells[len(header) :]):
-                if position <= _PROBE_LINES and _is_title(header, cells):
-                    raise InvalidInput(
-                        f"{name} begins with a title ({header[0]!r:.80}), and its column names are "
-                        f"in line {position}; delete the lines above them"
-                    )
                 expected = f"{len(header)} ({', '.join(header):.80})"
                 reason = (
                     f"the CSV row has {len(cells)} cells, but the header has {expected}; quote any "
                     "text that contains the delimiter or a line break"
                 )
-                if len(header) == 1 and not _count_known_columns(header):
+                if len(header) == 1 and not count_known_columns(header):
                     reason += ", or delete the first line if it is a title"
                 yield position, BrokenRow(0, delimiter.join(cells), reason)
             elif damage := _detect_excel_damage(header, cells):
@@ -476,16 +502,6 @@ def _parse_csv(
             f"cannot parse {name} as CSV, starting at line {line + 1}: {error}; save the file with "
             "quoted text cells"
         ) from None
-
-
-def _is_title(header: Sequence[str], cells: Sequence[str]) -> bool:
-    """Return whether the row that was taken for the header is a title above the header `cells`."""
-    return not _count_known_columns(header) and _count_known_columns(cells) > 1
-
-
-def _count_known_columns(cells: Sequence[str]) -> int:
-    names = set(map(normalize_name, cells))
-    return sum(not names.isdisjoint(aliases) for aliases in NAMES.values())
 
 
 def _detect_excel_damage(header: Sequence[str], cells: Sequence[str]) -> str:
