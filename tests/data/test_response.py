@@ -43,6 +43,7 @@ def test_finished_reasoning(conversation):
         ("7+5?", "<think>Maybe 12"),
         ("7+5?", "Sure. <think>Maybe 12"),
         ("7+5?", "[THINK]Maybe 12"),
+        ("7+5?", "<mm:think>Maybe 12"),
         (CHATML + "<think>\n", "Maybe 12"),
         ("Solve it. User: 7+5? Assistant: <think>", "Maybe 12"),
         [USER, assistant("", reasoning_content="Maybe 12")],
@@ -66,6 +67,8 @@ def test_unfinished_reasoning_has_no_answer(conversation):
         ("</think>12", "12"),
         ("Magistral writes [THINK] first.", "Magistral writes [THINK] first."),
         ("[THINK] Add. [/THINK] 12", "12"),
+        ("<mm:think>Add.</mm:think>12", "12"),
+        ("</mm:think>12", "12"),
     ],
 )
 def test_answer_is_the_text_outside_reasoning(text, answer):

@@ -28,6 +28,7 @@ HARMONY_ANSWER = "<|channel|>final<|message|>"
 REASONING_TAGS = (
     ReasoningTags("<think>", "</think>"),
     ReasoningTags("<seed:think>", "</seed:think>"),
+    ReasoningTags("<mm:think>", "</mm:think>"),
     ReasoningTags("[THINK]", "[/THINK]", "mistral"),
     ReasoningTags("<|channel>thought", "<channel|>", "gemma4"),
     ReasoningTags(
