@@ -18,7 +18,7 @@ _CJK_ANSWER = re.compile("答案|答え|答(?=:)|정답")
 _TO_ASCII: dict[int, int | str] = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)}
 _TO_ASCII |= {0x2212: "-", 0xFF0C: ", ", 0xFF1A: ": "}
 _E_NOTATION = re.compile(
-    r"(?<![\w.^])(?P<number>(?:\d+\.?\d*|\.\d+)[eE][+-]?\d{1,3})(?P<unit>[^\W\d_]*)(?!\w|\.\d)"
+    r"(?<![\w.^])(?P<number>(?:\d+(?:\.\d*)?|\.\d+)[eE][+-]?\d{1,3})(?P<unit>[^\W\d_]*)(?!\w|\.\d)"
 )
 _NOT_A_QUANTITY = re.compile(r"[\dA-F]+|[\da-f]+|\d+e[+-][1-9]\d*[fhlot]")
 """Matches hexadecimal digits, and a sum such as `14e+21f` whose last variable is also a unit."""
