@@ -30,6 +30,7 @@ from cluster.data.fields import get_field, to_builtin
 from cluster.data.response import Response as Response
 from cluster.data.response import split_reasoning
 from cluster.errors import ConfigError, IncompleteInput, install_hint
+from cluster.rewards.math.markers import remove_box_tokens
 from cluster.rewards.plan import get_rule
 
 Rule = Callable[[Response], float]
@@ -104,7 +105,8 @@ def _make_exact_rule(config: ExactRule) -> Rule:
             if not marker:
                 return 0.0
         untagged = text.rpartition("<answer>")[2].partition("</answer>")[0]
-        return float(normalize(text) in references or normalize(untagged) in references)
+        forms = {text, untagged, remove_box_tokens(text), remove_box_tokens(untagged)}
+        return float(any(normalize(form) in references for form in forms))
 
     return rule
 
@@ -131,15 +133,21 @@ def _make_json_rule(config: JsonRule) -> Rule:
         raise ConfigError(f"rule.json.schema is not a valid JSON schema: {error.message}") from None
     validator = kind(schema)
 
-    def rule(response: Response) -> float:
-        # The raw text comes first because a JSON string may contain reasoning tags.
-        for text in dict.fromkeys((response.text, response.answer)):
+    def is_valid(texts: tuple[str, ...]) -> bool:
+        """Validate the first of `texts` that is JSON."""
+        for text in dict.fromkeys(texts):
             try:
                 value = json.loads(text, parse_constant=_reject_constant)
             except (ValueError, RecursionError):
                 continue
-            return float(validator.is_valid(value))
-        return 0.0
+            return bool(validator.is_valid(value))
+        return False
+
+    def rule(response: Response) -> float:
+        # The raw text comes first because a JSON string may contain reasoning tags.
+        texts = (response.text, response.answer)
+        unboxed = tuple(map(remove_box_tokens, texts))
+        return float(is_valid(texts) or (unboxed != texts and is_valid(unboxed)))
 
     return rule
 

@@ -68,6 +68,18 @@ def test_math_rejects_the_other_numbers_of_a_solution():
     assert [case for case in cases if grade(*case) and not library_accepts(*case)] == []
 
 
+def test_math_reads_box_tokens_as_an_answer_element():
+    def grade_between(opening, closing):
+        return [
+            grade(form.replace("@", opening + result + closing), number)
+            for form, result, number in generate(3, 40)
+        ]
+
+    assert grade_between("<|begin_of_box|>", "<|end_of_box|>") == grade_between(
+        "<answer>", "</answer>"
+    )
+
+
 def test_math_rejects_a_result_that_is_hedged_or_replaced():
     rng = random.Random(2)
     cases = []

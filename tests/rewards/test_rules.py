@@ -108,6 +108,34 @@ def test_a_rule_gives_each_response_a_number(rule, answer, rewards):
     assert {text: apply_rule(rule, text, answer) for text in rewards} == rewards
 
 
+def box(text):
+    return f"<|begin_of_box|>{text}<|end_of_box|>"
+
+
+@pytest.mark.parametrize(
+    ("rule", "answer", "rewards"),
+    [
+        (MATH, 17, {box(17): 1, box(16): 0, f"<answer>{box(17)}</answer>": 1}),
+        (MATH, 17, {f"There are {box(17)} ducks on 2 ponds.": 1, f"{box(2)} 17": 0}),
+        (MATH, 17, {box("There are 17 ducks."): 1, box("\\boxed{17}"): 1, box("17 or 18"): 0}),
+        (MATH, 17, {f"{box(16)} No, {box(17)}": 1, f"<think>{box(17)}</think>It is 16.": 0}),
+        (MATH, 17, {f"{box(2)} <answer>17</answer>": 1, f"Answer: 17 {box('')}": 1}),
+        (MATH, "9\\pi", {"The area is " + box("9\\pi") + ".": 1, box(9): 0}),
+        (EXACT, "duck", {box("duck"): 1, box("goose"): 0, f"Not a {box('duck')}": 0}),
+        (EXACT, "duck", {f"<answer>{box('duck')}</answer>": 1, f"<think>{box('duck')}": 0}),
+        (EXACT, box("duck"), {box("duck"): 1, "duck": 0}),
+        ({"exact": {"after": "Answer:"}}, "duck", {box("Answer: duck"): 1, box("duck"): 0}),
+        (QA, "duck", {box("The duck."): 1}),
+        ({"json": {}}, None, {box("[1]"): 1, f"<think>a</think>{box('[1]')}": 1, box("[1"): 0}),
+        ({"json": {}}, None, {box('"<think>"'): 1, f"<think>{box('[1]')}": 0}),
+        ({"json": {"schema": {"const": "a"}}}, None, {f'"{box("a")}"': 1, box('"b"'): 0}),
+        ({"json": {"schema": {"const": box("a")}}}, None, {f'"{box("a")}"': 1}),
+    ],
+)
+def test_glm_box_tokens_mark_the_result(rule, answer, rewards):
+    assert {text: apply_rule(rule, text, answer) for text in rewards} == rewards
+
+
 @pytest.mark.parametrize(
     ("answer", "right", "wrong"),
     [

@@ -1,4 +1,4 @@
-r"""Markers of a mathematical result: `<answer>` elements, `####` lines and `\boxed{}`."""
+r"""Markers of a mathematical result: `<answer>`, GLM's box tokens, `####` and `\boxed{}`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from typing import NamedTuple
 
 from cluster.rewards.math.notation import CJK
 
+BOX_START = "<|begin_of_box|>"
+BOX_END = "<|end_of_box|>"
+"""The tokens between which GLM's vision models write their result."""
 MAX_BOX_GAP = 10
 """Boxes form a list within this distance in characters, as in math-verify."""
 MAX_LIST_GAP = 70
@@ -30,11 +33,9 @@ class Box(NamedTuple):
 
 
 def extract_marked_result(text: str) -> str:
-    """Return the last `<answer>` element or GSM8K `####` line, or else the whole text."""
-    _, tag, rest = text.rpartition("<answer>")
-    # The closing tag is missing when it was the stop string of the generation.
-    if tag and (element := rest.partition("</answer>")[0]).strip():
-        text = element
+    """Return the last `<answer>` element, GLM box or GSM8K `####` line, or else the whole text."""
+    text = _extract_element(text, "<answer>", "</answer>")
+    text = _extract_element(text, BOX_START, BOX_END)
     _, marker, rest = text.rpartition("####")
     if not marker or not rest.strip():
         return text
@@ -43,6 +44,18 @@ def extract_marked_result(text: str) -> str:
     is_heading = following and ("\\boxed" in following or line.endswith(".") or has_title)
     is_remark = "\\boxed" in text and has_words(line)
     return text if is_heading or is_remark else line
+
+
+def _extract_element(text: str, opening: str, closing: str) -> str:
+    _, tag, rest = text.rpartition(opening)
+    # The closing tag is missing when it was the stop string of the generation.
+    element = rest.partition(closing)[0]
+    return element if tag and element.strip() else text
+
+
+def remove_box_tokens(text: str) -> str:
+    """Return the text without GLM's box tokens."""
+    return text.replace(BOX_START, "").replace(BOX_END, "")
 
 
 def has_words(text: str) -> bool:
