@@ -12,11 +12,12 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from cluster.errors import IncompleteInput, RevisionChanged, RewardError
+from cluster.errors import IncompleteInput, RevisionChanged, RewardError, TooLong
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.client.http.polling import Polling
 from cluster.serving.client.http.request_queue import Request, RequestQueue, list_indices
 from cluster.serving.client.http.response import DEFAULT_RETRY_AFTER_S
+from cluster.serving.client.http.sample_size import name_largest_part
 from cluster.types import Score
 
 MAX_BRANCHES = 8
@@ -136,7 +137,10 @@ class CallState:
             self._finished.append(_Finished(request, versions, sent_tick, self.tick()))
 
     def fail(self, request: Request, error: RewardError) -> None:
-        self.store(dict.fromkeys(list_indices(request), error))
+        indices = list_indices(request)
+        if isinstance(error, TooLong) and len(indices) == 1:
+            error = name_largest_part(error, *self.queue.build_items(request))
+        self.store(dict.fromkeys(indices, error))
 
     def expire(self, error: RewardError) -> None:
         """Fail the queued requests, and repeat no finished one."""
