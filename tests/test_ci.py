@@ -36,6 +36,7 @@ RELEASE = {
     f"release-{name}": "passed"
     for name in (
         "trainers",
+        "verl",
         "trained",
         "previous",
         "upgrade",

@@ -33,6 +33,9 @@ def installed(home):
     env["PYTHONPATH"] = env["PYTHONPATH"].removesuffix(f":{REPOSITORY}")
     env |= {"RAY_AUTH_MODE": "disabled", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
     assert "needs the whole" in run(["-Pm", "cluster", "serve"], env, program=[python]).stderr
+    # `run` kills what its service has started, a few seconds after it returns. That must not
+    # include the fork server of `.venv`, in which the next command is running by then.
+    run(["-c", "'wait for the server'"], env, program=[REPOSITORY / ".venv/bin/python"])
     with TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as scratch:
         yield env | {"RAY_TMPDIR": scratch, "PATH": f"{env['PATH']}:{REPOSITORY}/.venv/bin"}
 

@@ -5,7 +5,7 @@ Run `python record.py NAME` with that trainer installed and `tests` in PYTHONPAT
     trl, trl-weighted    TRL 1.20.0, GRPO
     trl-text             TRL 0.29.1, GRPO
     ms-swift             ms-swift 4.6.0, GRPO
-    verl                 verl 0.9.1; only its logging function runs, on the rollouts of `trl`
+    verl                 verl 0.10.0; only its logging function runs, on the rollouts of `trl`
 """
 
 import json
@@ -106,7 +106,7 @@ def run_swift(name, work):
 
 def run_verl(name, work):
     from transformers import AutoTokenizer
-    from verl.trainer.ppo.ray_trainer import RayPPOTrainer
+    from verl.trainer.ppo.v1.trainer_base import PPOTrainer
 
     tokenizer = AutoTokenizer.from_pretrained(work / "policy")
     seen.extend(json.loads((HERE / "trl.seen.json").read_text()))
@@ -119,7 +119,7 @@ def run_verl(name, work):
         scores = [sum(row["rewards"]) for row in rows]
         extra = {"capitals": [row["rewards"][0] for row in rows]}
         gts = [None] * len(rows)
-        RayPPOTrainer._write_generations(inputs, outputs, gts, scores, extra, HERE / name, step)
+        PPOTrainer._write_generations(inputs, outputs, gts, scores, extra, HERE / name, step)
 
 
 if __name__ == "__main__":

@@ -21,11 +21,15 @@ SCRIPT = [
 ]
 
 
-@pytest.fixture(scope="module")
-def service(tmp_path_factory):
+def serve_readme(folder, n_gpus=1):
     rewards = yaml.safe_load(re.search(r"quality: \{.*", README)[0])
     changes = {"args.rewards": rewards, "args.engine.max_tokens": MAX_TOKENS}
-    with serving(tmp_path_factory.mktemp("dapo"), changes) as service:
+    return serving(folder, changes, n_gpus=n_gpus)
+
+
+@pytest.fixture(scope="module")
+def service(tmp_path_factory):
+    with serve_readme(tmp_path_factory.mktemp("dapo")) as service:
         yield service
 
 

@@ -65,9 +65,3 @@ def test_verl_holds_every_gpu(run):
 def test_the_service_sleeps_only_during_updates(run, service):
     assert run.asleep == [True, False]
     assert not service.get("/is_sleeping")["is_sleeping"]
-
-
-def test_gdpo_trains_on_the_components_with_the_older_trainer(service):
-    gdpo = ["algorithm.adv_estimator=gdpo", "+algorithm.gdpo_reward_keys=[quality,digit]"]
-    run = Run(service, "gdpo").start_verl(GRPO, COMPONENTS, *gdpo, "trainer.use_v1=false")
-    run.finish().check(total, validated=[0, 2])

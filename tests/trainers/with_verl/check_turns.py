@@ -16,7 +16,7 @@ import yaml
 from support.effects import define
 from support.jobs import TINY, list_processes
 from support.judge_server import judge_server, said
-from trainers import reference, toy, under_run
+from trainers import reference, under_run
 from trainers.runs import PLAIN_GRPO, POLICY, PPO_SIZES
 from trainers.service import REPOSITORY, kill_with_children
 from trainers.with_verl import check_tools_on_kuberay as tools
@@ -150,21 +150,19 @@ def test_dapo_with_its_filter_is_killed_and_resumes(create_run, tmp_path):
         assert len(outcomes) == 2 * 4, "each group has a right and a wrong answer"
 
 
-def test_gdpo_with_the_older_trainer(create_run):
-    run = create_run(CONFIG)
-    edit_prompts(run, lambda row: row | {"uid": "the same for all"})
-    gdpo = ["algorithm.adv_estimator=gdpo", "+algorithm.gdpo_reward_keys=[acc,reward_cluster]"]
-    padded = [
-        f"{POLICY}.rollout.agent.num_workers=2",
-        f"data.val_batch_size={toy.N_VALIDATION - 1}",
-    ]
-    run.start_verl(SCRIPT, *OWN_RAY, *gdpo, *padded, "trainer.use_v1=false").finish()
-    # In this trainer's dump of a step, the function's `score` hides the total.
-    rows = run.check(lambda row: total(row) if "reward" in row else row["score"], validated=[0, 2])
-    assert [row["reward_cluster"] for row in rows] == pytest.approx([*map(share, rows)], abs=1e-4)
-    mean = re.findall(r"critic/score/mean:(\S+)", run.program.log)[-1]
-    assert float(mean) == pytest.approx(fmean(map(total, run.read_samples()[2])), abs=1e-4)
-    check_metrics(run, 2)
+def test_a_function_gets_the_columns_but_not_the_samplers_arrays(create_run, tmp_path):
+    """The script also has `trainer.use_v1=false`, which this verl ignores."""
+    (tmp_path / "own.py").write_text(
+        "def count(data_source, solution_str, ground_truth, extra_info):\n"
+        "    return len([key for key in extra_info if 'topk' in key or 'support' in key]) + 1\n"
+        "def count_columns(completions, **columns):\n"
+        "    return [len([key for key in columns if 'topk' in key or 'support' in key]) + 2]\n"
+    )
+    rewards = {name: {"call": f"{tmp_path}/own.py:{name}"} for name in ("count", "count_columns")}
+    run = create_run({"rewards": rewards})
+    heads = [f"{POLICY}.rollout.topk_log_probs=4", f"{POLICY}.rollout.calculate_log_probs=true"]
+    run.start_verl(PLAIN_GRPO, *OWN_RAY, *heads, "trainer.use_v1=false", WHOLE).finish()
+    assert {row["score"] for rows in run.read_samples().values() for row in rows} == {3}
 
 
 def test_an_agent_loop_with_tools_an_image_a_column_and_a_pairwise_judge(create_run, tmp_path):
