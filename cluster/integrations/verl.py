@@ -10,7 +10,7 @@ They need the prompt in `extra_info`, as messages or text. `reward_kwargs` sets 
 arguments. Use `compute_score` with the reward managers naive, dapo, gdpo and rate_limited,
 `compute_score_sync` with remote, and `compute_score_batch` with batch (verl before 0.8).
 
-The interface follows verl 0.9: `run_single` in verl/experimental/reward_loop/reward_manager/, and
+The interface follows verl 0.10: `run_single` in verl/experimental/reward_loop/reward_manager/, and
 `get_custom_reward_fn` in verl/trainer/ppo/reward.py.
 """
 
@@ -34,6 +34,7 @@ from cluster.data.decoded_turns import (
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
 from cluster.data.trainer_values import TEXT
+from cluster.data.verl_row import SAMPLER_KEYS, drop_keys
 from cluster.errors import InvalidInput, RewardError
 from cluster.integrations.answer_only import check_unmarked, check_unmarked_async
 from cluster.integrations.function_inputs import Offer
@@ -115,6 +116,8 @@ async def compute_score(
         policy: The policy's Hub name or folder; see `HookService`.
     """
     service = _get_service(url, app, key, reward_router_address, policy)
+    if extra_info and not SAMPLER_KEYS.isdisjoint(extra_info):
+        extra_info = drop_keys(extra_info, SAMPLER_KEYS)
     chats = [catch_invalid(_build_chat, solution_str, extra_info, prompt_key, split_turns)]
     rows = _build_field_options(fields, [data_source], [ground_truth], [extra_info])
     options = build_call_options(None, None, *get_verl_progress(extra_info, extra_info))

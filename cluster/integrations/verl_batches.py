@@ -1,7 +1,7 @@
 """Reads the rollouts of a step from verl's batch, and writes their rewards back.
 
-A rollout has what `AgentLoopWorker._compute_score` of verl 0.9 passes to a reward manager, so its
-reward is the same as with `verl_plus`.
+A rollout has what `AgentLoopWorker._compute_score` of verl 0.10 passes to a reward manager, so
+its reward is the same as with `verl_plus`.
 """
 # mypy: disable-error-code="import-not-found"
 
@@ -22,6 +22,7 @@ _OUTPUT_FIELDS = ("prompts", "responses", "rm_scores", "num_turns", "extra_field
 _TRAINING_FIELDS = frozenset(
     {"input_ids", "position_ids", "response_mask", "loss_mask", "rollout_log_probs", "metrics"}
     | {"routed_experts", "teacher_ids", "teacher_logprobs"}
+    | {"rollout_topk_ids", "rollout_topk_log_probs", "rollout_support_complete"}
     | {"multi_modal_inputs", "mm_processor_kwargs", "mm_processor_output"}
 )
 """What else verl stores for a rollout. The remaining fields are the dataset's columns."""

@@ -1,6 +1,6 @@
 """What the entry points for verl share: starting its trainer, and waking the service.
 
-The interface follows verl 0.9: `main` and `run_ppo` in verl/trainer/main_ppo.py.
+The interface follows verl 0.10: `main` and `run_ppo` in verl/trainer/main_ppo.py.
 """
 # mypy: disable-error-code="import-not-found"
 
@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from cluster.errors import InvalidInput, RewardError
 from cluster.integrations.service import HookService, read_patience_s
+from cluster.integrations.verl_settings import uses_newer_trainer
 from cluster.serving.names import CANNOT_WAKE
 from cluster.serving.runtime.job_entry import JobEnded
 
@@ -78,7 +79,7 @@ def run_trainer(config: Any, prepare: Callable[[], None], **options: Any) -> Non
 
     from cluster.serving.runtime.ray_private import get_plain_class
 
-    if config.trainer.use_v1:
+    if uses_newer_trainer(config):
         base: Any = get_plain_class(main_ppo.TaskRunnerV1)
     else:
         from verl.trainer import main_ppo_v0

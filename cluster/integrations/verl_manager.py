@@ -1,6 +1,6 @@
 """A reward manager for verl that scores `raw_prompt` and the policy's tokens.
 
-The interface follows verl 0.9: `RewardManagerBase` in
+The interface follows verl 0.10: `RewardManagerBase` in
 verl/experimental/reward_loop/reward_manager/base.py, and `load_reward_manager` in
 verl/trainer/ppo/reward.py.
 """
@@ -28,6 +28,7 @@ from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
 from cluster.integrations.verl_metrics import FunctionMetrics
+from cluster.integrations.verl_prompt import repair_cut_prompt
 from cluster.rewards.media import log_unseen_media, may_need_media
 from cluster.serving.call_merger import MAX_ITEMS
 from cluster.serving.client.driver_variables import adopt_driver_variables
@@ -79,7 +80,9 @@ class RewardManager:
         self._is_synchronous = trainer.get("trainer_mode") == "sync"
         policy = config.get("actor_rollout_ref") or {}
         model = policy.get("model") or {}
-        self._max_tokens = (policy.get("rollout") or {}).get("response_length")
+        rollout = policy.get("rollout") or {}
+        self._max_tokens = rollout.get("response_length")
+        self._max_prompt_tokens = rollout.get("prompt_length")
         stop_ids = find_stop_ids(model.get("path") or tokenizer.name_or_path)
         tokens = PolicyTokens(tokenizer, model.get("custom_chat_template"), stop_ids)
         self._tokenizer = tokens.tokenizer
@@ -167,7 +170,10 @@ class RewardManager:
         prompt = tensors["prompts"]
         response = tensors["responses"]
         in_prompt, in_response = _find_tokens(item)
-        seen = self._decode(prompt[in_prompt].tolist())
+        prompt_ids = prompt[in_prompt].tolist()
+        seen = self._decode(prompt_ids)
+        if len(prompt_ids) == self._max_prompt_tokens:
+            seen = repair_cut_prompt(self._converter, seen)
         ids = response[in_response].tolist()
         messages = list(columns["raw_prompt"])
         # Only whole batches have this mask. The agent loop, which scores each rollout, omits it.

@@ -7,7 +7,7 @@ verl looks `reward.reward_manager.name` up in this module, which answers for eve
 manager. All of verl's keys keep their values. The service's total gets the key `reward_cluster`,
 and each of its other values gets `reward_cluster/NAME`.
 
-The interface follows verl 0.9: `resolve_reward_manager_cls` in verl/trainer/ppo/reward.py.
+The interface follows verl 0.10: `resolve_reward_manager_cls` in verl/trainer/ppo/reward.py.
 """
 # mypy: disable-error-code="import-not-found"
 

@@ -1,6 +1,6 @@
 """Finds the settings of verl under which a reward would be dropped, or counted twice.
 
-They follow verl 0.9: `RewardLoopWorker.compute_score` in verl/experimental/reward_loop/, and
+They follow verl 0.10: `RewardLoopWorker.compute_score` in verl/experimental/reward_loop/, and
 `compute_gdpo_outcome_advantage` in verl/trainer/ppo/core_algos.py.
 """
 
@@ -10,6 +10,7 @@ import logging
 import re
 from collections.abc import Sequence
 from functools import cache
+from importlib.util import find_spec
 from typing import Any
 
 from cluster.data.fields import get_field
@@ -24,6 +25,31 @@ KEEP_VERLS_MANAGER = (
     "name verl's own manager, and add the service's total to its reward with verl_turns or with "
     "reward.reward_manager.module.path=pkg://cluster.integrations.verl_plus"
 )
+
+
+def lacks_older_trainer() -> bool:
+    """Return whether verl is 0.10 or later, which accepts `trainer.use_v1` but ignores it."""
+    try:
+        return find_spec("verl.trainer.ppo.ray_trainer") is None
+    except (ImportError, ValueError):  # Without verl, only the config can tell.
+        return False
+
+
+def uses_newer_trainer(config: Any) -> bool:
+    """Return whether `verl.trainer.main_ppo` would run the trainer of `trainer.use_v1=true`."""
+    return bool(get_field(config, "trainer.use_v1")) or lacks_older_trainer()
+
+
+def explain_gdpo(remedy: str = "set trainer.use_v1=false") -> str:
+    """Return why GDPO fails in the newer trainer. `remedy` is what works with verl 0.9."""
+    if lacks_older_trainer():
+        return (
+            "this verl has no trainer that passes the keys of a reward to the estimator gdpo; "
+            f"choose another algorithm.adv_estimator, or install verl 0.9 and {remedy}"
+        )
+    return (
+        f"verl's newer trainer does not pass the keys of a reward to the estimator gdpo; {remedy}"
+    )
 
 
 def name_function(config: Any) -> str:
@@ -43,7 +69,7 @@ def list_required_keys(config: Any) -> list[str]:
 
 def stacks_keys(config: Any) -> bool:
     """Return whether verl stops if a sample lacks a key that the first of its batch has."""
-    is_older = "trainer" in config and not get_field(config, "trainer.use_v1")
+    is_older = "trainer" in config and not uses_newer_trainer(config)
     return is_older or bool(get_field(config, "reward.reward_model.enable"))
 
 
@@ -59,6 +85,8 @@ def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
             WHOLE_REWARD,
         )
     used = list_gdpo_keys(config)
+    if used and uses_newer_trainer(config):
+        logger.warning("verl will fail in its first step: %s.", explain_gdpo())
     if used and set(used).isdisjoint(keys):
         logger.warning(
             "verl will ignore the service's total: the estimator gdpo trains only on "
@@ -89,6 +117,11 @@ def warn_about_replaced(config: Any) -> None:
             "Or move it into the service's `rewards` as `call: '%s'`, with its reward_kwargs as "
             "`kwargs`, and remove reward.custom_reward_function.path.",
             *(KEEP_VERLS_MANAGER, function),
+        )
+    elif preset := get_field(config, "reward.preset"):  # verl ignores it if there is a function.
+        logger.warning(
+            "RewardManager replaces verl's reward.preset=%s. To keep that reward, %s.",
+            *(preset, KEEP_VERLS_MANAGER),
         )
     if get_field(config, "reward.reward_kwargs.overlong_buffer_cfg.enable"):
         logger.warning(

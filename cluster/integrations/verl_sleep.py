@@ -5,8 +5,8 @@
 The service is awake whenever verl starts vLLM, generates or validates, and after verl has exited.
 Other callers wait while it sleeps, so this suits a service with one job.
 
-The interface follows verl 0.9: `main` and `TaskRunnerV1` in verl/trainer/main_ppo.py, and the hooks
-of `PPOTrainerSync` in verl/trainer/ppo/v1/trainer_sync.py.
+The interface follows verl 0.10: `main` and `TaskRunnerV1` in verl/trainer/main_ppo.py, and the
+hooks of `PPOTrainerSync` in verl/trainer/ppo/v1/trainer_sync.py.
 """
 # mypy: disable-error-code="import-not-found"
 
@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from cluster.errors import ConfigError
-from cluster.integrations import verl_launch
+from cluster.integrations import verl_launch, verl_settings
 from cluster.integrations.service import HookService
 from cluster.integrations.verl_manager import RewardManager
 from cluster.integrations.verl_plus import AddsServiceReward
@@ -24,8 +24,11 @@ from cluster.integrations.verl_plus import AddsServiceReward
 
 def check_config(config: Any) -> None:
     """Raise `ConfigError` unless verl finishes scoring before each update."""
+    if verl_settings.list_gdpo_keys(config):
+        remedy = "run verl.trainer.main_ppo with trainer.use_v1=false"
+        raise ConfigError(verl_settings.explain_gdpo(remedy))
     trainer = config["trainer"]
-    if not trainer.get("use_v1"):
+    if not verl_settings.uses_newer_trainer(config):
         needed = "trainer.use_v1=true"
     elif trainer["v1"]["trainer_mode"] != "sync":
         needed = "trainer.v1.trainer_mode=sync"

@@ -1,7 +1,7 @@
 """Gives the service its turn in each step of verl's two synchronous trainers.
 
-This follows verl 0.9: `PPOTrainer` and `AgentLoopWorkerTQ` in verl/trainer/ppo/v1/, and for
-`trainer.use_v1=false`, `RayPPOTrainer` in verl/trainer/ppo/ray_trainer.py.
+This follows `PPOTrainer` and `AgentLoopWorkerTQ` in verl/trainer/ppo/v1/ of verl 0.9 and 0.10.
+The older trainer, which only 0.9 has, is `RayPPOTrainer` in verl/trainer/ppo/ray_trainer.py.
 """
 # mypy: disable-error-code="import-not-found"
 
@@ -14,13 +14,14 @@ from typing import Any
 
 from cluster.errors import ConfigError
 from cluster.integrations import verl_batches
+from cluster.integrations.verl_settings import uses_newer_trainer
 from cluster.integrations.verl_step import StepScorer
 from cluster.types import Phase
 
 MakeScorer = Callable[[Any], StepScorer]
 """Creates the scorer, given the policy's tokenizer."""
 UNSUPPORTED_VERL = (
-    "verl_turns needs the trainers of verl 0.9. With verl 0.7.1 or later, run "
+    "verl_turns needs the trainers of verl 0.9 or 0.10. With verl 0.7.1 or later, run "
     "verl.trainer.main_ppo with reward.reward_manager.source=importlib "
     "reward.reward_manager.module.path=pkg://cluster.integrations.verl_plus; for older versions, "
     "see the manual's reference for verl"
@@ -41,7 +42,7 @@ _PADDING = "reward_cluster_padding"
 
 def check_verl(config: Any) -> None:
     """Raise ConfigError if the installed verl lacks something that `install` overrides."""
-    overridden = _OVERRIDDEN if config.trainer.use_v1 else _OVERRIDDEN_IN_OLDER
+    overridden = _OVERRIDDEN if uses_newer_trainer(config) else _OVERRIDDEN_IN_OLDER
     for name in overridden:
         try:
             resolve_name(name)
@@ -51,7 +52,7 @@ def check_verl(config: Any) -> None:
 
 def install(config: Any, make_scorer: MakeScorer) -> None:
     """Make the task runner of this process use a trainer that takes turns."""
-    if config.trainer.use_v1:
+    if uses_newer_trainer(config):
         _install_trainer(make_scorer)
     else:
         _install_older_trainer(make_scorer)
@@ -68,14 +69,31 @@ class _Proxy:
         return getattr(self._target, name)
 
 
+class _Engines(_Proxy):
+    """verl's checkpoint manager, whose `update_weights` defaults to the step of the last update.
+
+    verl omits the step when it wakes its engine after a turn in validation, but a salted KV cache
+    requires one.
+    """
+
+    _step: int | None = None
+
+    def update_weights(self, global_steps: int | None = None) -> Any:
+        if global_steps is not None:
+            self._step = global_steps
+        return self._target.update_weights(self._step)
+
+
 def _install_trainer(make_scorer: MakeScorer) -> None:
     from verl.trainer.ppo.v1.trainer_base import TRAINER_REGISTRY
     from verl.trainer.ppo.v1.trainer_sync import PPOTrainerSync
 
     class TurnTakingTrainer(PPOTrainerSync):  # type: ignore[misc]
+        checkpoint_manager: Any
         reward_loop_manager: Any
 
         def on_init_end(self) -> None:
+            self.checkpoint_manager = _Engines(self.checkpoint_manager)
             super().on_init_end()
             self._scorer = make_scorer(self.tokenizer)
             self._scored_step = None

@@ -27,7 +27,7 @@ from cluster.integrations.verl_step import NoReward, SharedService, StepScorer
 
 def check_config(config: Any) -> None:
     """Raise `ConfigError` if taking turns would hang, count the service twice or leave it out."""
-    if get_field(config, "trainer.use_v1") is None:
+    if get_field(config, "trainer.use_v1") is None and not verl_settings.lacks_older_trainer():
         raise ConfigError(verl_trainers.UNSUPPORTED_VERL)
     _check_trainer(config)
     _check_keys(config)
@@ -46,7 +46,7 @@ def _check_trainer(config: Any) -> None:
             "reward.reward_model.enable=false, and serve that model. If it was the whole reward, "
             f"also set {verl_settings.WHOLE_REWARD}"
         )
-    if not get_field(config, "trainer.use_v1"):
+    if not verl_settings.uses_newer_trainer(config):
         return
     required = {"trainer.v1.trainer_mode": "sync", "trainer.v1.sync.parameter_sync_step": 1}
     for name, value in required.items():
@@ -69,11 +69,8 @@ def _check_keys(config: Any) -> None:
             f"{_suggest_resident_model(config)}"
         )
     keys = verl_settings.list_gdpo_keys(config)
-    if keys and get_field(config, "trainer.use_v1"):
-        raise ConfigError(
-            "verl's newer trainer does not pass the keys of a reward to the estimator gdpo; set "
-            "trainer.use_v1=false"
-        )
+    if keys and verl_settings.uses_newer_trainer(config):
+        raise ConfigError(verl_settings.explain_gdpo())
     if keys and not any(map(is_from_service, keys)):
         raise ConfigError(
             "the estimator gdpo would ignore the service, because it trains only on "

@@ -1,10 +1,12 @@
 """What verl keeps of its own reward. tests/trainers repeats the sums with verl's own managers."""
 
+import re
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
+import numpy as np
 import pytest
 import torch
 from support.http import FakeScorer, made_score
@@ -12,7 +14,7 @@ from support.rollouts import make_tokenizer
 
 from cluster import HttpClient
 from cluster.errors import ConfigError, NotReady, ScoringFailed, TooLong
-from cluster.integrations import verl
+from cluster.integrations import verl, verl_settings
 from cluster.integrations.verl_plus import add_service_reward
 from cluster.types import Component
 
@@ -39,14 +41,15 @@ def build(cls, reward=(), **sections):
     return cls({"reward": dict(reward), **sections}, make_tokenizer("qwen2_5"))
 
 
-async def score(manager, text="12"):
+async def score(manager, text="12", **columns):
     tokenizer = make_tokenizer("qwen2_5")
     chat = [{"role": "user", "content": "Add."}]
     seen = tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
     prompt, ids = (torch.tensor(tokenizer.encode(each)) for each in (seen, text))
     row = {"raw_prompt": chat, "prompt_len": len(prompt), "response_len": len(ids)}
     row["extra_info"] = {"answer": "12"}
-    item = SimpleNamespace(batch={"prompts": prompt, "responses": ids}, non_tensor_batch=row)
+    batch = {"prompts": prompt, "responses": ids}
+    item = SimpleNamespace(batch=batch, non_tensor_batch=row | columns)
     result = await manager.run_single([item])
     return float(result["reward_score"]), result["reward_extra_info"]
 
@@ -115,6 +118,74 @@ def test_settings_that_drop_a_reward_are_named_at_start(cls, key, caplog):
     assert ("overlong_buffer_cfg" in caplog.text) == (cls is verl.RewardManager)
     build(cls, algorithm={"filter_groups": {"enable": True, "metric": "reward"}})
     assert ("all right or all wrong" in caplog.text) == (cls is Own)
+
+
+@pytest.mark.parametrize("cls", [Own, verl.RewardManager])
+def test_a_preset_that_is_replaced_is_named_at_start(cls, caplog):
+    build(cls, {"preset": "gsm8k"})
+    assert ("reward.preset=gsm8k" in caplog.text) == (cls is verl.RewardManager)
+
+
+@pytest.mark.parametrize(
+    ("has_older_trainer", "use_v1", "advice"),
+    [
+        (True, False, None),
+        (True, True, "gdpo; set trainer.use_v1=false"),
+        (False, False, "install verl 0.9"),
+    ],
+)
+def test_gdpo_gets_the_advice_for_the_installed_verl(
+    has_older_trainer, use_v1, advice, monkeypatch, caplog
+):
+    monkeypatch.setattr(verl_settings, "find_spec", lambda _: has_older_trainer or None)
+    gdpo = {"adv_estimator": "gdpo", "gdpo_reward_keys": ["score"]}
+    build(verl.RewardManager, algorithm=gdpo, trainer={"use_v1": use_v1})
+    assert advice in caplog.text if advice else not caplog.text
+
+
+async def test_a_verl_with_one_trainer_gets_all_numbers_with_either_use_v1(list_keys, monkeypatch):
+    monkeypatch.setattr(verl_settings, "find_spec", lambda _: None)
+    manager = build(verl.RewardManager, trainer={"use_v1": False})
+    [keys] = await list_keys(manager, by_function(1, style=3))
+    assert keys["style"] == 3
+
+
+@pytest.fixture(params=["RewardManager", "verl_plus", "compute_score"])
+def score_with_tool_fields(request, scorer):
+    """Return a function that gives the reward, from a service that needs all of verl's columns."""
+    scorer.function_inputs = AsyncMock(return_value={SOURCE: ["extra_info", "*"]})
+
+    async def run(fields):
+        if request.param == "compute_score":
+            info = {"prompt": "Add.", **fields}
+            return (await verl.compute_score("", "12", "12", info, failed=-30))["score"]
+        cls = Own if request.param == "verl_plus" else verl.RewardManager
+        manager = build(cls, {"reward_kwargs": {"failed": -30}})
+        _, keys = await score(manager, tool_extra_fields=fields)
+        return keys.get("reward_cluster", keys["score"])
+
+    return run
+
+
+async def test_a_function_gets_a_tools_fields_but_not_the_samplers(score_with_tool_fields, scorer):
+    fields = {
+        "response_topk_ids": np.zeros((4, 128), np.int32),
+        "response_topk_log_probs": np.zeros((4, 128), np.float32),
+        "response_support_complete": np.zeros(4, bool),
+        "response_times": np.array([2, 3]),
+    }
+    await score_with_tool_fields(fields)
+    [sent] = scorer.rows[-1]
+    assert sent["@trainer"]["extra_info"]["response_times"] == [2, 3]
+    assert "topk" not in str(sent)
+    assert "support" not in str(sent)
+    assert len(fields) == 4, "verl trains on these arrays"
+
+
+async def test_the_log_names_a_field_that_makes_a_sample_too_large(score_with_tool_fields, caplog):
+    assert await score_with_tool_fields({"trace": "x" * 2**23}) == -30
+    assert re.search(r"largest field, `(\w+\.)?trace`", caplog.text)
+    assert "answer_only" not in caplog.text
 
 
 async def test_a_functions_numbers_reach_verl_under_their_names(list_keys):

@@ -3,6 +3,7 @@
 import pytest
 
 from cluster.errors import ConfigError
+from cluster.integrations import verl_settings
 from cluster.integrations.verl_sleep import check_config
 
 
@@ -24,3 +25,15 @@ def test_a_trainer_that_could_score_during_sleep_is_rejected(key, value):
     check_config(make_config())
     with pytest.raises(ConfigError, match=rf"set \S+\.{key}="):
         check_config(make_config(**{key: value}))
+
+
+def test_a_verl_with_one_trainer_may_have_either_use_v1(monkeypatch):
+    monkeypatch.setattr(verl_settings, "find_spec", lambda _: None)
+    check_config(make_config(use_v1=False))
+
+
+@pytest.mark.parametrize("use_v1", [True, False])
+def test_gdpo_is_sent_to_the_only_trainer_that_has_it(use_v1):
+    gdpo = {"algorithm": {"adv_estimator": "gdpo", "gdpo_reward_keys": ["acc"]}}
+    with pytest.raises(ConfigError, match=r"main_ppo with trainer\.use_v1=false"):
+        check_config(make_config(use_v1) | gdpo)

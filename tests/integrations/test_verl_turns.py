@@ -10,7 +10,7 @@ from support.rollouts import make_tokenizer
 from cluster import ClusterConfig, HttpClient
 from cluster.config.loader import parse_config
 from cluster.errors import ConfigError, InvalidInput, NotReady, TooLong
-from cluster.integrations import verl_launch
+from cluster.integrations import verl_launch, verl_settings
 from cluster.integrations.discovery import TURNS_VARIABLE, identify_service
 from cluster.integrations.service import HookService
 from cluster.integrations.verl_plus import add_service_reward
@@ -46,6 +46,17 @@ def test_a_config_that_cannot_take_turns_gets_a_remedy(changes, remedy):
     check_config(usual)
     with pytest.raises(ConfigError, match=remedy):
         check_config(usual | changes)
+
+
+@pytest.mark.parametrize("use_v1", [True, False, None])
+def test_a_verl_with_one_trainer_gets_advice_that_works_there(use_v1, monkeypatch):
+    monkeypatch.setattr(verl_settings, "find_spec", lambda _: None)
+    config = {"trainer.use_v1": use_v1}
+    check_config(config)
+    with pytest.raises(ConfigError, match="trainer_mode=sync"):
+        check_config(config | {"trainer.v1.trainer_mode": "colocate_async"})
+    with pytest.raises(ConfigError, match=r"another .* install verl 0\.9 and set trainer"):
+        check_config(config | GDPO)
 
 
 @pytest.fixture
