@@ -29,6 +29,8 @@ CASES = {
     ("slime", "sampled"): sampled.run_slime,
     ("slime", "tools"): tool_rollouts.run_slime_tools,
     ("nemo-rl", "documented"): documented.run_nemo_rl,
+    ("areal", "documented"): documented.run_areal,
+    ("tinker", "documented"): documented.run_tinker,
 }
 
 

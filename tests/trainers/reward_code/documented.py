@@ -50,6 +50,14 @@ def read_blocks(trainer: str, policy: Any) -> list[str]:
     return re.findall(r"(?s)```\w+\n(.*?)```", section)
 
 
+def write_module(trainer: str, policy: Any, folder: Path) -> str:
+    """Write a trainer's one block to the file that its first line names, and return that module."""
+    [source] = read_blocks(trainer, policy)
+    [name] = re.findall(r"\A# (\w+)\.py", source)
+    (folder / f"{name}.py").write_text(source)
+    return name
+
+
 def read_arguments(command: str) -> list[str]:
     """Return the words of a shell command, except for the `...` that stands for the user's."""
     return [word for word in shlex.split(command.replace("\\\n", " ")) if word != "..."]
@@ -201,8 +209,11 @@ def run_verifiers(policy: Any) -> Results:
     from verifiers.v1.task import Task, TaskConfig, TaskData
     from verifiers.v1.trace import AgentInfo, Trace, TraceTask
 
-    [source] = read_blocks("verifiers", policy)
-    config = TaskConfig.model_validate(tomllib.loads(source)["env"]["taskset"]["task"])
+    source, for_prime_rl = read_blocks("verifiers", policy)
+    env = tomllib.loads(source)["env"]
+    sources = tomllib.loads(f"[[orchestrator.train.source]]\n{for_prime_rl}")
+    assert sources == {"orchestrator": {"train": {"source": [{"env": env}]}}}
+    config = TaskConfig.model_validate(env["taskset"]["task"])
     task = Task(TaskData(prompt=PROMPT[0]["content"]), config)
     rewards = []
     for text in RESPONSES:
@@ -299,6 +310,25 @@ def run_nemo_rl(policy: Any) -> Results:
     with ThreadPoolExecutor(len(WITH_LONG)) as threads:
         yield "a step per sample", [r for [r] in threads.map(score, WITH_LONG)], FAILED
     yield "a step per batch", score(*WITH_LONG), FAILED
+
+
+def run_areal(policy: Any) -> Results:
+    from trainers.with_areal.episodes import Episode, run_episodes
+
+    module = write_module("AReaL", policy, Path.cwd())
+    sys.path.append(str(Path.cwd()))
+    episodes = [Episode({"messages": PROMPT, "answer": "12"}, text) for text in WITH_LONG]
+    yield "workflow", run_episodes(f"{module}.Workflow", episodes, policy), FAILED
+
+
+def run_tinker(policy: Any) -> Results:
+    from trainers.with_tinker.groups import build_group, run_group
+
+    module = write_module("tinker-cookbook", policy, Path.cwd())
+    sys.path.append(str(Path.cwd()))
+    builder = build_group(import_module(module).Builder, policy, len(WITH_LONG))
+    group = asyncio.run(run_group(builder, WITH_LONG, policy))
+    yield "group builder", group.final_rewards_G, FAILED_SHARE
 
 
 def run_llama_factory(policy: Any) -> Results:
