@@ -18,6 +18,7 @@ from cluster.data.conversation import check_messages, check_text, make_user_mess
 from cluster.data.converter import POLICY, Converter, Reading, find_tool_use
 from cluster.data.cut_off_turn import drop_cut_off_turn
 from cluster.data.forced_text import is_forced, split_output
+from cluster.data.header_replies import get_header_reader
 from cluster.data.media import contains_media, copy_media
 from cluster.data.replies import Part, get_reply_reader, has_only_tags
 from cluster.data.response import split_reasoning
@@ -100,7 +101,10 @@ def read_masked_rollout(
     parser = _get_parser(converter)
     meaning = _read_meaning()
     check_text("".join(pieces), "the response", generated=True)
-    parts = _split_at_markup(parser, pieces[0], None) if hides_replies else [pieces[0]]
+    parts: list[Part] = [pieces[0]]
+    if hides_replies:
+        parts = _split_at_markup(parser, pieces[0], None)
+        parts = _split_at_headers(parser, parts, None, parser.markup.stops)
     prefill = THINK * prompt.rstrip().endswith(THINK)
     for masked, turn in zip(pieces[1::2], [*pieces[2::2], ""], strict=False):
         before = str(parts.pop())
@@ -166,6 +170,7 @@ def _find_forced_end(parser: TemplateParser, before: str, masked: str, meaning: 
         parser.generation.strip_stops(before) != before
         or parser.has_markers(text)
         or get_reply_reader(parser.markup).count_openings(text)
+        or get_header_reader(parser).header.search(text)
     )
     if is_separate or not text.strip():
         return 0
@@ -212,6 +217,9 @@ def _read_reply(
         rest = rest[match.end :]
     if len(parts) > 1 and not parser.has_markers(rest):
         return [*parts[:-1], *_split_at_markup(parser, rest, None)]  # A whole turn may be masked.
+    has_no_known_markup = reader.wrap(reply).slots[0].text == reply
+    if has_no_known_markup and (read := get_header_reader(parser).read_masked(reply)):
+        return [turn, *read]
     output, forced = split_output(prefill + turn, reply)
     has_both = output and not parser.has_markers(output) and meaning != "tool"
     reply, forced = (output, forced) if has_both else (reply, "")
@@ -237,10 +245,43 @@ def _split_at_markup(parser: TemplateParser, text: str, n_replies: int | None) -
     return _join_results(parser, parts)
 
 
+def _split_at_headers(
+    parser: TemplateParser, parts: Sequence[Part], n_replies: int | None, stops: Collection[str]
+) -> list[Part]:
+    """Split the turns of `parts` at replies whose markup was not learned."""
+    reader = get_header_reader(parser)
+    is_missing = len(parts) // 2 < (n_replies or 1)
+    may_have_replies = is_missing or not parser.reads_results
+    closings = [stop for stop in stops if stop in parser.markup.closing]
+    split: list[Part] = []
+    for part in parts:
+        if not isinstance(part, str):
+            # Unlearned results may precede a learned message in the same reply.
+            turn, slots = reader.split_messages(str(split.pop()), closings)
+            split += [turn, Match([*slots, *part.slots], part.end)]
+        elif (n_replies and is_missing) or (may_have_replies and _runs_past(parser, part, stops)):
+            split += reader.split(part, stops)
+        else:
+            split.append(part)
+    return split
+
+
+def _check_header_replies(parser: TemplateParser, parts: Sequence[Part]) -> None:
+    """Check that markup in the turns leaves no doubt about where the replies start and end."""
+    reader = get_header_reader(parser)
+    turns = [str(turn) for turn in parts[::2]]
+    if any(map(reader.header.search, turns[1:])):
+        raise _build_imitation_error("the policy's turn is opened twice after a reply")
+    if any(map(reader.has_opening, turns[:-1])):
+        cause = "a turn has the markup of a reply before its stop token"
+        warn_about_replies(cause, "end each of the policy's turns with a stop token")
+
+
 def _split_by_count(
     parser: TemplateParser, text: str, n_replies: int | None, stops: Collection[str], is_cut: bool
 ) -> list[Part]:
-    parts = _split_at_markup(parser, text, n_replies)
+    learned = _split_at_markup(parser, text, n_replies)
+    parts = _split_at_headers(parser, learned, n_replies, stops)
     n_found = len(parts) // 2
     n_known = n_replies or 1
     if n_replies is not None and n_found > n_replies:
@@ -248,6 +289,8 @@ def _split_by_count(
             f"the rollout's text has {n_found} replies of the environment, but the trainer "
             f"reports {n_replies}"
         )
+    if len(parts) > len(learned):
+        _check_header_replies(parser, parts)
     last = str(parts[-1])
     if is_cut and n_found != n_replies and (end := _runs_past(parser, last, stops)):
         parts[-1:] = [last[:end], get_reply_reader(parser.markup).wrap(last[end:]), ""]
@@ -345,6 +388,7 @@ def _read_known_prompt(
             known = drop_cut_off_turn(check_messages(messages, allow_media=True))
             chat = replace(chat, messages=copy_media(known, chat.messages))
         return chat, prefill
-    tools, prefill = (parsed[0].tools, parsed[1]) if parsed else ((), parser.find_prefill(prompt))
+    tools = parsed[0].tools if parsed else ()
+    prefill = parsed[1] if parsed else get_header_reader(parser).find_prefill(prompt)
     known = drop_cut_off_turn(check_messages(messages, allow_media=True))
     return ChatWithTools(known, tools), prefill

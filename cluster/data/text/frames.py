@@ -200,7 +200,7 @@ _MARKUP_BY_TEMPLATE: dict[ForeignTemplate, _Markup] = {
         r"<｜(System|User|Assistant)｜>",
         ("<｜end▁of▁sentence｜>",),
         ("<｜User｜>", "<｜Assistant｜>", "<｜end▁of▁sentence｜>", "<｜tool"),
-        rf"{_BEGINNING}+(?:(?<=｜>)(.+))?",
+        rf"{_BEGINNING}+(?:(?:(?<=｜>)|(?<=｜>\n\n))(.+))?",
         always_closed=False,
         defaults=_EFFORT,
     ),
@@ -310,6 +310,8 @@ _SPACE_BEFORE_RESPONSE = re.compile(r"(?:Assistant:|ASSISTANT:|\[/INST\])\Z")
 """Matches the end of a prompt after which the template puts a space before the response."""
 _BEFORE_SYSTEM = "<｜begin▁of▁sentence｜>"
 """DeepSeek's system message follows this token directly, without a role marker."""
+_BEFORE_TOOLS = f"{_BEFORE_SYSTEM}\n\n"
+"""Precedes DeepSeek V4's tool definitions if there is no system message."""
 _LLAMA2_SYSTEM = re.compile(r"<<SYS>>\n(.*?)\n<</SYS>>\n\n", re.DOTALL)
 _TOOL_DEFINITIONS = re.compile(
     r"# Tools\n\n(?:You may call|You have access|## functions)|functions:\n\n<tools>\n"
@@ -372,6 +374,7 @@ def begins_templated(text: str) -> bool:
     assert preamble is not None
     if (
         preamble[0].endswith(_BEFORE_SYSTEM)
+        or (preamble[0].endswith(_BEFORE_TOOLS) and "<｜Assistant｜>" in text)
         or _MARK.match(text, preamble.end())
         or first_token(text)
     ):

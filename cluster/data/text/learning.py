@@ -64,6 +64,7 @@ class Markup:
         markers: The added tokens that separate turns.
         stops: The tokens that end the policy's turn, and the padding tokens, the longest first.
         stop: Matches any of `stops`.
+        role_token: Matches the added tokens that open a turn after one of `stops`.
         closing: The text after a final response.
         prefill: What the generation prompt writes after `header`, such as `<think>`.
         has_generation_prompt: Whether the template follows `add_generation_prompt`.
@@ -92,6 +93,8 @@ class Markup:
         stops = [*self._find_stops(rendered), *template.other_stops, *template.padding]
         self.stops = tuple(sorted(set(stops), key=lambda stop: (-len(stop), stop)))
         self.stop = compile_alternatives(self.stops)
+        after_stop = rf"(?:{self.stop.pattern})\s*({self._tokens.pattern})"
+        self.role_token = compile_alternatives(re.findall(after_stop, written))
 
     def strip_start(self, text: str) -> str:
         """Remove the BOS tokens, padding and whitespace before the first turn."""

@@ -96,6 +96,10 @@ class TemplateParser:
         """Return whether the template writes `marker`."""
         return any(marker in edge.text for edge in self._edges)
 
+    def writes_inside_turn(self, marker: str) -> bool:
+        """Return whether the template writes `marker` after the reasoning of one turn."""
+        return any(marker in edge.text for edge in self._edges if edge.source == "reasoning")
+
     def has_token(self, token: str) -> bool:
         """Return whether the template's tokenizer has this added token."""
         return token in self._template.tokens
@@ -214,6 +218,12 @@ class TemplateParser:
         """Return the template's text for `chat` without its BOS, or "" if the template fails."""
         text = self._template.render(replace(chat, template_kwargs=variables), False)
         return self.markup.strip_start(text or "")
+
+    @cached_property
+    def reads_results(self) -> bool:
+        """Whether a reply with a tool's result was learned."""
+        replies = self._grammars[0].list_edges(CLOSED)
+        return any(edge.target.startswith(("result", ECHO)) for edge in replies)
 
     @cached_property
     def spacing(self) -> Spacing:

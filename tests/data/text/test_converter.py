@@ -183,8 +183,14 @@ def test_a_reply_follows_the_stop_token_that_the_policy_wrote(name):
     assert reading.chat == [*chat.messages, user("Again."), chat.messages[-1]]
 
 
-def test_a_reply_that_cannot_be_split_off_is_not_scored_as_the_response():
+def test_a_reply_in_an_unknown_role_is_split_off_at_the_next_header():
     rollout = "No.<|im_end|>\n<|im_start|>critic\nWrong.<|im_end|>\n<|im_start|>assistant\n12"
+    reading = read_rollout(converter_of("qwen3"), prompt_of("qwen3", ASKED), rollout, 1, ASKED)
+    assert reading.chat[-3:] == [answer("No."), {"role": "tool", "content": "Wrong."}, answer("12")]
+
+
+def test_a_reply_that_cannot_be_split_off_is_not_scored_as_the_response():
+    rollout = "No.<|im_end|>\nCritic: Wrong.\nAssistant: 12"
     with pytest.raises(InvalidInput, match="cannot be split into turns"):
         read_rollout(converter_of("qwen3"), prompt_of("qwen3", ASKED), rollout, 1, ASKED)
 
