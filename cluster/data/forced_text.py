@@ -16,7 +16,9 @@ _MAX_PHRASE_CHARS = 500
 _REASONING_END = re.compile("|".join(tag_pattern(tags.closing) for tags in REASONING_TAGS))
 _MARKUP = re.compile(r"<(?!/?answer>)[^\s<>][^<>\n]{0,80}>")
 _NOT_PROSE = re.compile(r"(?m)[:<>{}`=|]|^[ \t]*+[\d(\[]")
-_CLOSING_TAG = re.compile(r"</(?!(?:(?:seed:)?think|[biu]|em|strong|su[bp])>)[A-Za-z][\w:-]*>\Z")
+_CLOSING_TAG = re.compile(
+    r"</(?!(?:(?:seed:|mm:)?think|[biu]|em|strong|su[bp])>)[A-Za-z][\w:-]*>\Z"
+)
 """Matches the end of a call or an answer, but not of reasoning or of HTML's emphasis."""
 _MAY_END_CALL = re.compile(r'(?:```|[)\]>]|["}]\s*\})\Z')
 _NOTICE = re.compile(
