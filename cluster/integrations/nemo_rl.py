@@ -28,7 +28,14 @@ from cluster.data.converter import BUILT_IN, Converter, Reading
 from cluster.data.final_answer import has_reasoning
 from cluster.data.results import catch_invalid
 from cluster.data.text.generation import continue_turn
-from cluster.integrations.answer_only import NAME_THE_POLICY, check_unmarked, needs_reasoning_tags
+from cluster.integrations.answer_only import (
+    NAME_THE_POLICY,
+    TagAttempt,
+    check_unmarked,
+    choose_chat,
+    fetch_tag_readers,
+)
+from cluster.integrations.dropped_tags import has_droppable_tags
 from cluster.integrations.policy_text import find_policy
 from cluster.integrations.policy_tokens import restore_special_tokens
 from cluster.integrations.samples import messages_to_conversation, select_fields, to_messages
@@ -89,10 +96,13 @@ class RewardModel:
         rows = [select_fields(info, self._fields) for info in metadata] if self._fields else None
         converter = self._service.converter or BUILT_IN
         policy = find_policy(self._policy)
-        logs = message_log_batch
-        if policy and needs_reasoning_tags(self._service):
-            logs = [[_restore_reasoning(each, policy) for each in log] for log in logs]
-        chats = [catch_invalid(_convert_log, log, converter) for log in logs]
+        chats = [catch_invalid(_convert_log, log, converter) for log in message_log_batch]
+        if policy and (readers := fetch_tag_readers(self._service)):
+            for i, log in enumerate(message_log_batch):
+                with TagAttempt(readers, has_droppable_tags(converter)):
+                    tagged = [_restore_reasoning(each, policy) for each in log]
+                    restored = catch_invalid(_convert_log, tagged, converter)
+                    chats[i] = choose_chat(self._service, readers, chats[i], restored)
         columns = self._service.rewards_by_name(
             chats, self._failed, self._components, rows, find_marked_phase(metadata or ())
         )
@@ -158,8 +168,10 @@ def _restore_reasoning(message: Mapping[str, Any], policy: str) -> Mapping[str, 
         return message
     written = restore_special_tokens(load_policy_tokenizer(policy), ids, text)
     generation = load_policy(policy).generation
-    turn = generation.read(generation.strip_stops(written or ""))
-    return {**message, **turn} if has_reasoning(turn) else message
+    body = generation.strip_stops(written or "")
+    turn = generation.read(body)
+    has_channel = turn["content"] != body  # Its reasoning may be empty.
+    return {**message, **turn} if has_channel or has_reasoning(turn) else message
 
 
 def _convert_log(log: Sequence[Mapping[str, Any]], converter: Converter) -> Conversation | Reading:

@@ -24,7 +24,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from cluster.data.converter import Converter
+from cluster.data.converter import Converter, Reading
 from cluster.data.fields import label_fields
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import (
@@ -33,13 +33,20 @@ from cluster.data.rollout import (
     read_rollout,
     warn_about_replies,
 )
-from cluster.data.text.generation import THINK
+from cluster.data.text.generation import THINK, trial_reading
 from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT, UNSENT, add_trainer_rewards
 from cluster.errors import ConfigError
-from cluster.integrations.answer_only import check_unmarked_async, needs_reasoning_tags
+from cluster.integrations.answer_only import (
+    TagAttempt,
+    check_unmarked_async,
+    choose_chat,
+    fetch_tag_readers,
+)
+from cluster.integrations.dropped_tags import has_droppable_tags, is_plain_answer
 from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
+from cluster.integrations.readers import Readers
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.rewards.media import describe_unseen_media, log_unseen_media, may_need_media
@@ -179,25 +186,41 @@ def _read_sample(args: Any, policy: str | None, sample: Any, service: HookServic
     if not ids or n_prompt < 0:
         return read_rollout(converter, prompt, sample.response, n_replies, messages)
     decode = _load_decoder(getattr(args, "hf_checkpoint", None), policy or "")
-    response = sample.response
-    if 0 < n_prompt < len(ids):
-        seen = decode(ids[max(n_prompt - PROMPT_END_TOKENS, 0) : n_prompt])
-        prompt = _remove_unseen_prefill(converter, prompt, seen)
-        lacks_prefill = not is_text and seen.rstrip().endswith(THINK)
-        if lacks_prefill and needs_reasoning_tags(service):
-            prompt = decode(ids[:n_prompt])
-        if getattr(args, "rollout_skip_special_tokens", False) and needs_reasoning_tags(service):
-            response = decode(ids[n_prompt:])
     hides_replies = bool(mask) and not mask[0] and _has_environment(args, sample)
     if hides_replies:
         warn_about_replies(
             "the start of a rollout is masked, which hides any reply without turn markers there",
             "do not pass --mask-offpolicy-in-partial-rollout",
         )
-    elif not n_replies:
-        return read_rollout(converter, prompt, response, 0, messages)
-    pieces = decode_by_author(decode, ids[n_prompt:], mask)
-    return read_masked_rollout(converter, prompt, pieces, messages, hides_replies=hides_replies)
+
+    def read(prompt: str, response: str) -> Reading:
+        if not (hides_replies or n_replies):
+            return read_rollout(converter, prompt, response, 0, messages)
+        pieces = decode_by_author(decode, ids[n_prompt:], mask)
+        return read_masked_rollout(converter, prompt, pieces, messages, hides_replies=hides_replies)
+
+    if not 0 < n_prompt < len(ids):
+        return read(prompt, sample.response)
+    seen = decode(ids[max(n_prompt - PROMPT_END_TOKENS, 0) : n_prompt])
+    prompt = _remove_unseen_prefill(converter, prompt, seen)
+    lacks_prefill = not is_text and seen.rstrip().endswith(THINK)
+    lacks_tokens = getattr(args, "rollout_skip_special_tokens", False)
+    readers = fetch_tag_readers(service) if lacks_prefill or lacks_tokens else None
+    if readers is None:
+        return read(prompt, sample.response)
+
+    written = decode(ids[n_prompt:])
+    tagged_prompt = decode(ids[:n_prompt]) if lacks_prefill else prompt
+    tagged_response = written if lacks_tokens else sample.response
+    if readers is Readers.ANSWER_ONLY:
+        return read(tagged_prompt, tagged_response)
+    with trial_reading():
+        sent = read(prompt, sample.response)
+    if is_plain_answer(converter, written):
+        return sent
+    with TagAttempt(readers, lacks_prefill or has_droppable_tags(converter)):
+        return choose_chat(service, readers, sent, read(tagged_prompt, tagged_response))
+    return sent
 
 
 def _has_environment(args: Any, sample: Any) -> bool:

@@ -1,7 +1,7 @@
 """Builds the chats of TRL's completions, with their reasoning tags if the service needs them.
 
-TRL's text lacks the special tokens, and a `<think>` that the template wrote. For a service with
-`answer_only`, a completion with reasoning is therefore read from its ids, as in verl's manager.
+TRL's text lacks the special tokens, and a `<think>` that the template wrote. If the service needs
+them, a completion with reasoning is therefore read from its ids, as in verl's manager.
 That takes the trainer's tokenizer. AsyncGRPOTrainer passes none, so the named policy's stands in.
 """
 
@@ -21,12 +21,17 @@ from cluster.data.text.generation import THINK
 from cluster.errors import InvalidInput
 from cluster.integrations.answer_only import (
     NAME_THE_POLICY,
+    TagAttempt,
     check_unmarked,
-    fetch_answer_only,
+    choose_chat,
+    fetch_readers,
+    needs_tags,
     warn_about_reasoning,
 )
+from cluster.integrations.dropped_tags import has_ended, has_tags, is_plain_answer
 from cluster.integrations.policy_text import find_converter, find_policy
 from cluster.integrations.policy_tokens import PolicyTokens, restore_special_tokens
+from cluster.integrations.readers import Readers
 from cluster.integrations.samples import build_conversation, to_messages
 from cluster.integrations.service import HookService
 from cluster.types import Conversation, Message
@@ -50,16 +55,14 @@ def build_chats(
 ) -> list[Conversation]:
     """Return the chats to pass to the function `score`, given TRL's arguments. This can block."""
     chats = [build_conversation(*pair) for pair in zip(prompts, completions, strict=True)]
-    reader = _make_reader(_find_scorer(score), columns) if _has_ids(columns, len(chats)) else None
+    scorer = _find_scorer(score)
+    reader = _make_reader(scorer, columns) if _has_ids(columns, len(chats)) else None
     if reader is None:
         return chats
     for i, row in enumerate(zip(prompts, completions, columns["completion_ids"], strict=True)):
-        try:
-            chats[i] = reader.read(*row) or chats[i]
-        except InvalidInput as error:
-            if not error.sample_fault:  # The service reports that kind of error itself.
-                cause = "TRL's hook cannot read a prompt with the policy's chat template"
-                warn_about_reasoning(cause, f"correct this error: {error}")
+        with TagAttempt(reader.readers, reader.policy_reasons):
+            if restored := reader.read(*row):
+                chats[i] = choose_chat(scorer, reader.readers, chats[i], restored)
     return chats
 
 
@@ -106,22 +109,35 @@ def _find_named_policy(scorer: Any) -> str | None:
 
 
 def _make_reader(scorer: Any, columns: Mapping[str, Any]) -> _CompletionReader | None:
-    """Return a reader if `scorer` has `answer_only` and the policy's tokenizer is known."""
-    if (trainer := _find_trainer(columns)) is not None:
-        if not _needs_tags(scorer, trainer.processing_class):
-            return None
+    """Return a reader if `scorer` needs the tags and the policy's tokenizer is known."""
+    trainer = _find_trainer(columns)
+    if trainer is None:
+        return _make_named_reader(scorer, columns)
+    readers = _fetch_tag_readers(scorer, trainer.processing_class)
+    if readers is None:
+        return None
+    with TagAttempt(readers, _mentions_reasoning(trainer.processing_class)):
         if trainer not in _policies:
             _policies[trainer] = _load_policy(trainer)
         variables = getattr(trainer, "chat_template_kwargs", None) or {}
-        return _CompletionReader(_policies[trainer], variables, trainer)
+        return _CompletionReader(readers, _policies[trainer], variables, trainer)
+    return None
+
+
+def _make_named_reader(scorer: Any, columns: Mapping[str, Any]) -> _CompletionReader | None:
     name = _find_named_policy(scorer)
-    # A `HookService` loads the policy anyway, whereas other scorers may have no use for it.
-    if not name or not (isinstance(scorer, HookService) or fetch_answer_only(scorer)):
+    if not name:
         return None
-    policy = _load_named_policy(name)
-    if not _needs_tags(scorer, policy.tokenizer):
+    if isinstance(scorer, HookService):  # It loads the policy anyway.
+        readers = _fetch_tag_readers(scorer, _load_named_policy(name).tokenizer)
+    else:
+        readers = fetch_readers(scorer)
+    if readers is None or not needs_tags(readers):
         return None
-    return _CompletionReader(policy, _find_given_variables(columns), None)
+    with TagAttempt(readers, policy_reasons=True):  # That is the reason to name a policy here.
+        policy = _load_named_policy(name)
+        return _CompletionReader(readers, policy, _find_given_variables(columns), None)
+    return None
 
 
 def _find_given_variables(columns: Mapping[str, Any]) -> Mapping[str, Any] | None:
@@ -134,22 +150,35 @@ def _find_given_variables(columns: Mapping[str, Any]) -> Mapping[str, Any] | Non
     return given if isinstance(given, Mapping) else None  # TRL ignores a column of this name.
 
 
-def _needs_tags(scorer: Any, processor: Any) -> bool:
-    answer_only = fetch_answer_only(scorer)
-    if answer_only is None and _REASONING_WORD.search(str(processor.chat_template)):
+def _fetch_tag_readers(scorer: Any, processor: Any) -> Readers | None:
+    """Return the readers of `scorer` if they need the tags."""
+    readers = fetch_readers(scorer)
+    if readers is None and _mentions_reasoning(processor):
         warn_about_reasoning(
             "TRL's hook cannot find out whether the scorer has that setting",
             "upgrade the service, and give `reward_func` a client's own `score` method or none",
         )
-    return bool(answer_only)
+    return readers if needs_tags(readers) else None
+
+
+def _mentions_reasoning(processor: Any) -> bool:
+    template = getattr(processor, "chat_template", None)
+    return _REASONING_WORD.search(str(template)) is not None
 
 
 class _CompletionReader:
     """Reads the completions of one call. The template's `variables` are None if unknown."""
 
     def __init__(
-        self, policy: PolicyTokens, variables: Mapping[str, Any] | None, trainer: Any
+        self,
+        readers: Readers,
+        policy: PolicyTokens,
+        variables: Mapping[str, Any] | None,
+        trainer: Any,
     ) -> None:
+        self.readers = readers
+        self.policy_reasons = _mentions_reasoning(policy.tokenizer)
+        self._is_answer_only = readers is Readers.ANSWER_ONLY
         self._policy = policy
         self._has_trainer = trainer is not None
         self._variables = variables
@@ -163,33 +192,70 @@ class _CompletionReader:
         if not completion or not _is_unparsed(completion[-1]):
             return None
         *earlier, last = completion
-        text = last["content"]
+        try:
+            if earlier:
+                return self._read_after_tools(prompt, earlier, last["content"], ids)
+            return self._read_first_turn(prompt, last["content"], ids)
+        except InvalidInput as error:
+            if not error.sample_fault:  # The service reports that kind of error itself.
+                cause = "TRL's hook cannot read a prompt with the policy's chat template"
+                self._warn(cause, f"correct this error: {error}")
+            return None
+
+    def _warn(self, cause: str, remedy: str) -> None:
+        if self._is_answer_only or self.policy_reasons:
+            warn_about_reasoning(cause, remedy, self.readers)
+
+    def _read_first_turn(self, prompt: Any, text: str, ids: Sequence[int]) -> Conversation | None:
+        converter = self._policy.converter
         written = restore_special_tokens(self._policy.tokenizer, ids, text)
-        if earlier and self._has_trainer:
-            turn = self._read_turn_after_tools(text, ids)
-        elif earlier:
-            turn = self._render_turn_after_tools([*to_messages(prompt), *earlier], text, ids)
-        elif written is None:
+        if written is None:
             if not self._has_trainer and text.strip() not in self._policy.decode(ids):
                 cause = "the named policy's tokenizer gives another text for `completion_ids`"
-                warn_about_reasoning(cause, NAME_THE_POLICY)
+                self._warn(cause, NAME_THE_POLICY)
             return None
-        elif isinstance(prompt, str):
-            reading = read_rollout(self._policy.converter, prompt, written, 0)
-            return reading.to_conversation() if has_reasoning(reading.messages[-1]) else None
+        if not self._is_answer_only and is_plain_answer(converter, written):
+            return None
+        if isinstance(prompt, str):
+            reading = read_rollout(converter, prompt, written, 0)
+            turn = reading.messages[-1]
+            chat = reading.to_conversation()
         elif _ends_with_assistant(prompt) and split_reasoning(text).prefill:
             return None  # An opening tag would make the prompt's last turn a part of the answer.
         else:
             seen = self._render(prompt)
             if self._has_own_rollouts:
-                seen = _remove_prefill(seen, text)
+                seen = self._remove_prefill(seen, text)
             elif doubt := self._doubt_prefill(seen, written, ids):
-                warn_about_reasoning(doubt, _PASS_THE_VARIABLES)
+                self._warn(doubt, _PASS_THE_VARIABLES)
                 return None
             # Only the response is needed. The prompt stays TRL's, with its media.
             placeholder = [make_user_message("?")]
-            turn = read_rollout(self._policy.converter, seen, written, 0, placeholder).messages[-1]
+            turn = read_rollout(converter, seen, written, 0, placeholder).messages[-1]
+            chat = build_conversation(prompt, [turn])
+        return chat if has_reasoning(turn) or has_tags(converter, written) else None
+
+    def _read_after_tools(
+        self, prompt: Any, earlier: list[Any], text: str, ids: Sequence[int]
+    ) -> Conversation | None:
+        written = self._policy.decode(ids)
+        has_no_tag = split_reasoning(text).reasoning is None
+        if not self._is_answer_only and has_no_tag and has_ended(self._policy.converter, written):
+            return None  # as in `is_plain_answer`
+        if self._has_trainer:
+            turn = _read_turn_after_tools(text, written)
+        else:
+            turn = self._render_turn_after_tools([*to_messages(prompt), *earlier], text, ids)
         return build_conversation(prompt, [*earlier, turn]) if has_reasoning(turn) else None
+
+    def _remove_prefill(self, prompt: str, response: str) -> str:
+        """Remove the template's `<think>`, unless the response shows that the policy reasoned."""
+        stripped = prompt.rstrip()
+        if not stripped.endswith(THINK) or split_reasoning(response).reasoning is not None:
+            return prompt
+        cause = "TRL's hook cannot know whether `rollout_func` ends its prompts with `<think>`"
+        self._warn(cause, _RENDER_THE_PROMPTS)
+        return stripped.removesuffix(THINK)
 
     def _doubt_prefill(self, prompt: str, written: str, ids: Sequence[int]) -> str:
         """Return why `prompt` may not tell whether `written` starts in a `<think>`, or ""."""
@@ -197,15 +263,8 @@ class _CompletionReader:
             return ""
         if _has_think_switch(self._policy):
             return _UNKNOWN_VARIABLES
-        has_ended = len(ids) > 0 and int(ids[-1]) in self._policy.stop_ids
-        return _UNKNOWN_TEMPLATE if has_ended and prompt.rstrip().endswith(THINK) else ""
-
-    def _read_turn_after_tools(self, text: str, ids: Sequence[int]) -> Message:
-        """Return the last turn with the tag before it. The ids include its generation prompt."""
-        written = self._policy.decode(ids)
-        before = written.rpartition(text.strip())[0] if text.strip() else written
-        prefill = THINK if before.rstrip().endswith(THINK) else ""
-        return {"role": "assistant", "content": prefill + text}
+        has_stop = len(ids) > 0 and int(ids[-1]) in self._policy.stop_ids
+        return _UNKNOWN_TEMPLATE if has_stop and prompt.rstrip().endswith(THINK) else ""
 
     def _render_turn_after_tools(
         self, history: list[Any], text: str, ids: Sequence[int]
@@ -216,7 +275,7 @@ class _CompletionReader:
         seen = self._render(history)
         prefill = ""
         if doubt := self._doubt_prefill(seen, text, ids):
-            warn_about_reasoning(doubt, _PASS_THE_VARIABLES)
+            self._warn(doubt, _PASS_THE_VARIABLES)
         elif seen.rstrip().endswith(THINK):
             prefill = THINK
         return {"role": "assistant", "content": prefill + text.removeprefix(prefill)}
@@ -235,6 +294,13 @@ class _CompletionReader:
         return self._rendered[key]
 
 
+def _read_turn_after_tools(text: str, written: str) -> Message:
+    """Return the last turn with the tag before it. `written` includes its generation prompt."""
+    before = written.rpartition(text.strip())[0] if text.strip() else written
+    prefill = THINK if before.rstrip().endswith(THINK) else ""
+    return {"role": "assistant", "content": prefill + text}
+
+
 def _was_edited(written: str, text: str) -> bool:
     """Return whether the last turn's `text` differs from `written`, or has lost its reasoning."""
     if not text.strip():
@@ -246,16 +312,6 @@ def _was_edited(written: str, text: str) -> bool:
 def _ends_with_assistant(prompt: Any) -> bool:
     messages = to_messages(prompt)
     return bool(messages) and messages[-1].get("role") == "assistant"
-
-
-def _remove_prefill(prompt: str, response: str) -> str:
-    """Remove the template's `<think>`, unless the response shows that the policy has reasoned."""
-    stripped = prompt.rstrip()
-    if not stripped.endswith(THINK) or split_reasoning(response).reasoning is not None:
-        return prompt
-    cause = "TRL's hook cannot know whether `rollout_func` ends its prompts with `<think>`"
-    warn_about_reasoning(cause, _RENDER_THE_PROMPTS)
-    return stripped.removesuffix(THINK)
 
 
 def _load_policy(trainer: Any) -> PolicyTokens:

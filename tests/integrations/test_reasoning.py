@@ -2,129 +2,40 @@
 
 import asyncio
 import copy
-from contextlib import suppress
 from functools import cache, partial
-from types import SimpleNamespace
 
 import pytest
-import torch
 from support.model_info import model_info
 from support.public_templates import answer
 from support.rollouts import ASKED, CALL, REASONING, RESULT, SOURCES, generate, make_tokenizer
-from trl.chat_template_utils import add_response_schema, parse_response
+from support.trainer_forms import (
+    FAILED,
+    Rollout,
+    by_async_grpo,
+    by_nemo_rl,
+    by_openrlhf,
+    by_skyrl,
+    by_slime,
+    by_swift,
+    by_trl,
+    by_trl_parsed,
+    by_verl_function,
+    by_verl_manager,
+)
 
 from cluster import EngineConfig, HttpClient
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import NotReady
 from cluster.integrations import (
     answer_only,
-    ms_swift,
-    nemo_rl,
-    openrlhf,
-    skyrl,
-    slime,
     trl,
     verifiers,
-    verl,
 )
 from cluster.integrations.service import HookService
 
-FAILED = -30.0
 OPENS = "qwen3_5_think"
 QUICK = (OPENS, "gemma4_v5", "muse_glimmer")
 WARNING = "reasoning may be rated as the answer"
-
-
-class Rollout:
-    """A response in every form that trainers have. It also stands in for TRL's trainer."""
-
-    def __init__(self, name, is_cut):
-        self.processing_class = self.tokenizer = make_tokenizer(name)
-        self.chat_template_kwargs = {"enable_thinking": True}
-        self.prompt, response, _ = generate(name, "reasoning")
-        self.prompt_ids = self.tokenizer.encode(self.prompt)
-        self.write(response[: response.index(" times.")] if is_cut else response)
-
-    def write(self, response):
-        self.written = response
-        self.ids = self.tokenizer.encode(response)
-        self.text = self.tokenizer.decode(self.ids, skip_special_tokens=True)
-
-    def log_metric(self, name, value):
-        pass
-
-
-def by_trl(one, hook=None, completion=None, prompt=(ASKED,)):
-    hook = hook or trl.reward_func(failed=FAILED)
-    completion = completion or [answer(one.text)]
-    rewards = hook([prompt], [completion], completion_ids=[one.ids], log_metric=one.log_metric)
-    return (asyncio.run(rewards) if asyncio.iscoroutine(rewards) else rewards)[0]
-
-
-def by_trl_parsed(one):
-    tokenizer = copy.copy(one.tokenizer)
-    try:
-        add_response_schema(tokenizer)
-    except ValueError:  # TRL has no parser for this template.
-        return by_trl(one)
-    return by_trl(one, completion=[parse_response(tokenizer, one.ids, one.prompt_ids)])
-
-
-def by_async_grpo(one, hook=None, parses=True):
-    """AsyncGRPOTrainer parses a completion if it can, and passes no trace of its tokenizer."""
-    tokenizer = copy.copy(one.tokenizer)
-    message = answer(one.text)
-    if parses:
-        with suppress(ValueError):  # TRL has no parser for this template.
-            add_response_schema(tokenizer)
-            message = parse_response(tokenizer, one.ids, one.prompt_ids)
-    hook = hook or trl.reward_func(failed=FAILED)
-    return hook(prompts=[[ASKED]], completions=[[message]], completion_ids=[one.ids])[0]
-
-
-def by_verl_manager(one):
-    batch = {"prompts": torch.tensor(one.prompt_ids), "responses": torch.tensor(one.ids)}
-    row = {"raw_prompt": [ASKED], "prompt_len": len(one.prompt_ids), "response_len": len(one.ids)}
-    item = SimpleNamespace(batch=batch, non_tensor_batch=row | {"__num_turns__": 2})
-    manager = verl.RewardManager({"reward": {"reward_kwargs": {"failed": FAILED}}}, one.tokenizer)
-    return asyncio.run(manager.run_single([item]))["reward_score"]
-
-
-def by_openrlhf(one):
-    hook = openrlhf.reward_func_of(failed=FAILED)
-    return hook([one.prompt + one.written], [one.prompt], [None])["rewards"].item()
-
-
-def by_slime(one, prompt=None, skips=False):
-    sample = SimpleNamespace(prompt=prompt or one.prompt, loss_mask=None, label=None, metadata={})
-    sample.response = one.text if skips else one.written
-    sample.tokens = one.prompt_ids + one.ids
-    sample.response_length = len(one.ids)
-    args = SimpleNamespace(rollout_skip_special_tokens=skips)
-    return asyncio.run(slime.reward_func_of(failed=FAILED)(args, sample))
-
-
-def by_nemo_rl(one):
-    log = [ASKED | {"content": one.prompt}, answer(one.text, token_ids=torch.tensor(one.ids))]
-    return nemo_rl.RewardModel({"failed": FAILED}).step([log], [{}]).rewards.item()
-
-
-def by_swift(one):
-    """ms-swift's `decode_generate_ids` adds the template's prefill, and drops only the stop."""
-    body, said, _ = one.written.partition("36.")
-    text = "<think>" * one.prompt.rstrip().endswith("<think>") + body + said
-    hook = type("Hook", (ms_swift.RewardCluster,), {"failed": FAILED})()
-    return hook([text], messages=[[ASKED, answer(text)]])[0]
-
-
-def by_skyrl(one):
-    environment = skyrl.environment(object)({"failed": FAILED})
-    environment.init([ASKED])
-    return environment.step(one.text)["reward"]
-
-
-def by_verl_function(one):
-    return verl.compute_score_sync("", one.text, None, {"prompt": [ASKED]}, failed=FAILED)["score"]
 
 
 EXACT = {

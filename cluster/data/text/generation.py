@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
 from typing import NamedTuple
@@ -28,6 +30,7 @@ _GLUED = r"(?=[^\sa-z_:;,.!?/)])(?![-–—'’][a-z]|\w*+(?: ?=|\(|\.\w))"
 ordinary text such as `final-year`, and identifiers such as `finalCount = 3`."""
 _SENTENCE = r"(?=(?:I|We|It|They|The|This|Let|User asks)[ '’])"
 """Follows such a name if the policy is unknown. No ordinary text has these words glued to one."""
+_is_trial = ContextVar("is_trial", default=False)
 
 
 class Channels(NamedTuple):
@@ -103,12 +106,23 @@ class GenerationFormat:
             if opened := channels.opening.match(text):
                 if channels.closings:
                     return _split_channels(text[opened.end() :], channels.closings)
-                _warn_about_unmarked_answer(opened[0])
+                if not _is_trial.get():
+                    _warn_about_unmarked_answer(opened[0])
                 return {"role": "assistant", "content": text}
         for opening in self.answer_openings:
             if opened := opening.match(text):
                 return {"role": "assistant", "content": text[opened.end() :]}
         return {"role": "assistant", "content": text}
+
+
+@contextmanager
+def trial_reading() -> Iterator[None]:
+    """Read text without a warning about how it is scored, because it may not be."""
+    token = _is_trial.set(True)
+    try:
+        yield
+    finally:
+        _is_trial.reset(token)
 
 
 @cache
