@@ -30,7 +30,7 @@ SUCCESSORS = {
 
 
 @torch.no_grad()
-def write_successors(folder):
+def write_successors(folder, successors=SUCCESSORS):
     """Set a policy's weights so that each token depends only on the one before it."""
     vocabulary = AutoTokenizer.from_pretrained(folder).vocab
     policy = AutoModelForCausalLM.from_pretrained(folder)
@@ -43,7 +43,7 @@ def write_successors(folder):
     ):
         weight.zero_()
     width = policy.config.hidden_size
-    for axis, (token, odds) in enumerate(SUCCESSORS.items()):
+    for axis, (token, odds) in enumerate(successors.items()):
         embeddings[vocabulary[token]] = torch.eye(width)[axis]
         for successor, n in odds.items():
             policy.lm_head.weight[vocabulary[successor], axis] = (20 + math.log(n)) / width**0.5
