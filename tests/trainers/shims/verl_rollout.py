@@ -16,11 +16,11 @@ class Server:
         self.limit = limit
 
     def load(self, weights, step):
+        assert step is not None, "verl's vLLM server needs the step if its KV cache is salted"
         wait_at_gate(self.generator.gates / f"update-{step}")
         for name, weight in weights.items():
             self.generator.load(name, weight)
-        if step is not None:
-            self.generator.version = step
+        self.generator.version = step
 
     async def generate(self, prompt_ids, sampling_params, **_):
         ids, log_probs = await self.generator.sample(

@@ -66,6 +66,16 @@ def check_metrics(run, step):
     assert metrics.keys() >= {f"timing_s/reward_{name}" for name in ("wake", "score", "sleep")}
 
 
+def define_effects(added, trained, is_substitute):
+    """Return a component's figures. Its agreement leaves out substitutes, and may be undefined."""
+    own = (trained - added).round(3)
+    rated = np.where(is_substitute, np.nan, own)
+    if (rated[:, :, None] > rated[:, None, :]).any():
+        return define(added, trained, rated)
+    figures = define(added, trained, own)
+    return {key: figures[key] for key in ("influence", "centred_influence")}
+
+
 def check_report(run, folder):
     """Compare the report and verl's metrics with figures from verl's dump of its samples."""
     subprocess.run(["bash", "-c", REPORT_LINE], cwd=folder.parent, env=run.env, check=True)
@@ -76,11 +86,12 @@ def check_report(run, folder):
         rows = sorted(run.read_samples()[step["first"]], key=lambda row: row["input"])
         added = np.reshape([share(row) for row in rows], (4, -1))
         trained = np.reshape([row["score"] for row in rows], (4, -1))
-        expected = define(added, trained, (trained - added).round(3))
+        is_substitute = np.reshape([is_overlong(row) for row in rows], (4, -1))
+        expected = define_effects(added, trained, is_substitute)
         assert step["rewards"]["@sum"]["mean"] == pytest.approx(trained.mean(), abs=1e-4)
         figures = step["effects"]["quality"]
         assert {key: figures[key] for key in expected} == pytest.approx(expected, abs=1e-3)
-    for key in ("influence", "centred_influence", "agreement", "clipped"):
+    for key in {*expected, "clipped"} - {"n_pairs"}:
         logged = re.findall(rf"reward_cluster/quality/{key}:(\S+)", run.program.log)
         assert any(float(each) == pytest.approx(figures[key], abs=1e-6) for each in logged)
 
