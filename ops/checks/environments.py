@@ -22,6 +22,7 @@ WORK = ROOT / "out" / "environments"
 PINS = {
     "OpenRLHF 0.11": ("ray[serve]==2.55.0", "transformers==5.15.0", "protobuf<7"),
     "verl 0.9": ("ray[serve]==2.55.1", "transformers>=5.5.3,!=5.6.0,<5.11", "protobuf<7"),
+    "verl 0.10": ("ray[serve]", "transformers==5.18.0"),
     "NeMo-RL": ("ray[serve]==2.56.1", "transformers>=5.5,<5.9"),
     "SkyRL": ("ray[serve]==2.57.0", "transformers>=5.6.1,<=5.8"),
     "newest": ("ray[serve]", "transformers"),
