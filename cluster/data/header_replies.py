@@ -48,7 +48,8 @@ class HeaderReader:
         self.header = compile_alternatives(filter(None, [header]))
         self._edge_text = header
         self._opening = re.compile(opening)
-        self._stop_and_opening = re.compile(rf"({markup.stop.pattern})\s*+(?={opening})")
+        turn_end = compile_alternatives(markup.turn_ends)
+        self._stop_and_opening = re.compile(rf"({turn_end.pattern})\s*+(?={opening})")
 
     def split(self, text: str, stops: Collection[str]) -> list[Part]:
         """Split `text` into turns and replies.
