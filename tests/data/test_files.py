@@ -262,6 +262,11 @@ def test_a_header_is_no_title_because_a_row_has_column_names(text, values, caplo
     assert not caplog.messages
 
 
+def test_a_title_with_a_comma_may_be_as_wide_as_the_table():
+    text = b"Exported Jan 4, 2027\nprompt,response\nHi,Yes\n"
+    assert read_values(save_bytes(text, "rows.csv")) == [{"prompt": "Hi", "response": "Yes"}]
+
+
 def test_a_title_above_unknown_column_names_is_suggested_as_the_cause():
     first, _ = read_rows(save_bytes(b"Run 7\nq,a\nHi,Yes\n", "rows.csv"))
     assert first.reason.endswith("delete the first line if it is a title")

@@ -1,6 +1,7 @@
 """Finds the header of a CSV file that begins with title lines, as exported reports do.
 
-A first row that can be the header is taken for a title only if a blank line sets it apart.
+A first row that can be the header is taken for a title only if a blank line sets it apart, or if
+it has spaces after its commas, as prose does, and the table has none.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ def find_header_below_title(start: str, delimiter: str) -> Header | None:
     lines = io.StringIO(start, newline="").readlines()[:MAX_HEADER_LINE]
     table = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
     first: list[str] = []
+    first_text = ""
     n_read = 0
     for cells in table:
         line = n_read + 1
@@ -47,13 +49,15 @@ def find_header_below_title(start: str, delimiter: str) -> Header | None:
         n_read = table.line_num
         if not first:
             first = [] if text.startswith("sep=") else _strip_padding(cells)
+            first_text = text
             if count_known_columns(first):
                 return None
         elif text.lstrip().startswith("{"):
             return None  # JSON lines
         elif count_known_columns(cells) > 1:
             follows_blank = not lines[line - 2].replace(delimiter, "").strip()
-            is_header = follows_blank or not _is_row_of(first, cells)
+            follows_prose = f"{delimiter} " in first_text and f"{delimiter} " not in text
+            is_header = follows_blank or follows_prose or not _is_row_of(first, cells)
             return Header(line, text, delimiter) if is_header else None
         elif len(cells) == 1:
             own = max(DELIMITERS, key=text.count)
