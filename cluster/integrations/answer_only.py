@@ -44,7 +44,7 @@ _KEPT_TEXT = {
     ),
     Readers.UNLISTED: (
         "the trainer drops the reasoning tags, and the service has not listed its rewards",
-        "give the hook the service's release, and let it reach `/v1/reward_plan`",
+        "install the service's release of the client, with pydantic, and allow `/v1/reward_plan`",
     ),
 }
 """The cause and the remedy for readers that may need the tags, but get the trainer's text."""
@@ -226,7 +226,7 @@ def _warn_once(readers: Readers, cause: str, remedy: str) -> None:
             "is cut off"
         )
     else:
-        effect = "By rules and judges, reasoning may be rated as the answer"
+        effect = "The policy's reasoning may be rated as the answer by rules and judges"
     logger.warning("%s, because %s. If the policy reasons, %s.", effect, cause, remedy)
 
 
