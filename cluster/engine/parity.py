@@ -6,7 +6,8 @@ rewards may differ by at most `bound_ulp` ulp (units in the last place of the we
 
 Rounding in bfloat16 hides errors of several ulp, so the two are also compared in float32, with a
 bound of 2^-14 of the largest reward. If the float32 weights do not fit in memory, that comparison
-is skipped and the report gives the reason.
+is skipped and the report gives the reason. TF32 alone would exceed that bound, so neither side uses
+it, nor fla's kernels in float32.
 
 The limits allow for the pipeline's own rounding, which is most of the difference in bfloat16. The
 manual's benchmarks have the measured differences.
@@ -35,6 +36,7 @@ from cluster.engine.device import resolve_device
 from cluster.engine.encoding.ambiguities import list_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.preview import preview_input
+from cluster.engine.environment import set_variable
 from cluster.engine.heads.heads import Head
 from cluster.engine.loading.load_checks import require_loadable
 from cluster.engine.loading.loading import check_tensors
@@ -42,7 +44,9 @@ from cluster.engine.loading.memory import estimate_weight_bytes, plan_memory, re
 from cluster.engine.offline import OfflineScorer
 from cluster.engine.parity_chats import CHATS
 from cluster.engine.published_scores import compare_with_published
+from cluster.engine.recurrence.layers import avoid_fla_in_float32
 from cluster.engine.reference import NotScored, PipelineReward, Recipe, TransformersReference
+from cluster.engine.self_checks.trials import disable_tf32
 from cluster.errors import ModelRefused, RewardError
 from cluster.types import Chat, ChatWithTools, Encoding, ModelInfo, Score, Stored
 
@@ -260,7 +264,8 @@ def verify(config: EngineConfig) -> VerifyReport:
     """Compare the engine's rewards with plain Transformers on a fixed set of chats.
 
     Transformers and the engine each load the model, one after the other. The comparison is then
-    repeated in float32, unless the weights are float32 or `config.numerics` is `reference`.
+    repeated in float32, unless the weights are float32 or `config.numerics` is `reference`. TF32
+    is off for the whole process until the call returns.
 
     Args:
         config: The model and its settings. The settings `head_dtype`, `truncate` and `adapters` are
@@ -323,6 +328,8 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
     return replace(verify(unquantized), quantized=QuantizationCost(name, rows) if rows else None)
 
 
+@disable_tf32()
+@set_variable("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "0")  # For the ranks of tensor parallelism.
 def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
     """Score the test chats with plain Transformers, then with the engine, and report on both."""
     chats = [(name, _mark_steps(chat, resolve_custom_head(config))) for name, chat in CHATS]
@@ -340,7 +347,8 @@ def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
         encodings = scorer.encode([chat for _, chat, _ in pairs])
     if other_recipes and (sentence := compare_with_published(config, scorer)):
         recipes = (*recipes, sentence)
-    scores = scorer.score_encoded(encodings, any_head=True)
+    with avoid_fla_in_float32(scorer._engine.model.module):  # If the engine does not pack.
+        scores = scorer.score_encoded(encodings, any_head=True)
     rows = tuple(
         _compare_chat(name, result, encoding, score)
         for (name, _, result), encoding, score in zip(pairs, encodings, scores, strict=True)

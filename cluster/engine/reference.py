@@ -34,6 +34,7 @@ from cluster.engine.heads.head_layers import RewardHead
 from cluster.engine.heads.heads import Head, HeadReader
 from cluster.engine.loading.adapter_loading import open_peft_folder, silence_loading_logs
 from cluster.engine.loading.loading import load_module
+from cluster.engine.recurrence.layers import avoid_fla_in_float32
 from cluster.engine.self_checks.default_attention import select_transformers_attention
 from cluster.engine.self_checks.trials import disable_cudnn_attention
 from cluster.engine.transformers_attention import set_attention
@@ -171,7 +172,8 @@ class TransformersReference:
         config = self._config
         tensors = {name: torch.tensor([row], device=model.device) for name, row in inputs.items()}
         options = {} if self._is_encoder else {"use_cache": False}
-        logits = model(**tensors, **options).logits[0].float().cpu()
+        with avoid_fla_in_float32(model):
+            logits = model(**tensors, **options).logits[0].float().cpu()
         scores_K = logits[len(ids) - 1] if self._labels_tokens else logits
         indices = {str(name): index for index, name in model.config.id2label.items()}
         label = "0" if config.label is None else str(config.label)
@@ -324,7 +326,8 @@ class TransformersReference:
         reader = HeadReader(head, self._tokenize_head_text)
         places = reader.find_positions(np.array(ids, np.int32), next(differing, len(prompt)))
         ids_1T = torch.tensor([ids], device=self._model.device)
-        hidden_TD = self._model.base_model(ids_1T, use_cache=False).last_hidden_state[0]
+        with avoid_fla_in_float32(self._model):
+            hidden_TD = self._model.base_model(ids_1T, use_cache=False).last_hidden_state[0]
         layers: RewardHead = self._model.score
         outputs_RK = layers(hidden_TD)[places.outputs]
         gate_GD = hidden_TD[places.gates]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -14,7 +14,7 @@ from cluster.engine.attention import AttentionFn, LayerAttention, Recurrence
 from cluster.engine.packing import Batch
 from cluster.engine.padding import replace_forwards
 from cluster.engine.recurrence import ScanFn, ScanName, chunked, native
-from cluster.engine.recurrence.delta_rules import is_fla_installed
+from cluster.engine.recurrence.delta_rules import is_fla_installed, use_torch_rule
 
 LAYER_CLASSES = ("Qwen3_5GatedDeltaNet", "Qwen3_5MoeGatedDeltaNet", "Qwen3NextGatedDeltaNet")
 SCANS: dict[ScanName, Callable[[Batch, torch.device], ScanFn]] = {
@@ -27,6 +27,15 @@ SCANS: dict[ScanName, Callable[[Batch, torch.device], ScanFn]] = {
 def list_recurrent_layers(module: nn.Module) -> tuple[Any, ...]:
     """Return the Gated DeltaNet layers of `module`."""
     return tuple(part for part in module.modules() if type(part).__name__ in LAYER_CLASSES)
+
+
+def avoid_fla_in_float32(module: nn.Module) -> AbstractContextManager[None]:
+    """Within the block, keep Transformers' forward pass of a float32 `module` from using fla.
+
+    fla multiplies float32 inputs in TF32, whatever torch's setting.
+    """
+    layers = list_recurrent_layers(module)
+    return use_torch_rule([each for each in layers if each.conv1d.weight.dtype is torch.float32])
 
 
 def list_scan_choices(layer: Any, device: torch.device, dtype: torch.dtype) -> list[ScanName]:

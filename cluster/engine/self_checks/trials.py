@@ -6,7 +6,7 @@ Shape legend: N conversations, D hidden size.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -43,14 +43,21 @@ conversations. It is low enough to apply to their short prompt."""
 
 @contextmanager
 def disable_tf32() -> Iterator[None]:
-    """Turn TF32 off within the block. Its rounding error exceeds the tolerance for float32."""
-    matmul = torch.backends.cuda.matmul
-    before = matmul.fp32_precision
-    matmul.fp32_precision = "ieee"
-    try:
+    """Compute float32 matmuls and convolutions in full precision within the block.
+
+    The rounding error of TF32, or of bfloat16 on a CPU, exceeds the tolerance for float32.
+    """
+    backends: Any = torch.backends
+    # A setting that follows its parent is left alone, so that it still follows it afterwards.
+    parents = (backends, backends.cudnn)
+    on_gpu = (backends.cuda.matmul, backends.cudnn.conv)
+    on_cpu = (backends.mkldnn.matmul, backends.mkldnn.conv)
+    with ExitStack() as stack:
+        for setting in (*parents, *on_gpu, *on_cpu):
+            if (before := setting.fp32_precision) != "ieee":
+                stack.callback(setattr, setting, "fp32_precision", before)
+                setting.fp32_precision = "ieee"
         yield
-    finally:
-        matmul.fp32_precision = before
 
 
 @contextmanager
