@@ -6,6 +6,7 @@
 from dataclasses import replace
 
 import pytest
+import torch
 from support.emulated_gpu.full_size import QWEN35_9B, read_counter, save_sparse_checkpoint
 from support.scoring import group, rewards, unrelated
 
@@ -28,3 +29,11 @@ def test_the_extra_makes_the_engine_select_fla(tmp_path, monkeypatch):
     before = read_counter("launches")
     rewards(engine, [*group(8, 500, 500, seed=1), *group(8, 500, 500, seed=2)])
     print(f"\nlaunches for two groups: {read_counter('launches') - before}")
+
+    torch.cuda.set_sync_debug_mode("warn")
+    try:
+        with pytest.warns(UserWarning, match="called a synchronizing") as waits:
+            rewards(engine, group(8, 500, 500, seed=3))
+    finally:
+        torch.cuda.set_sync_debug_mode("default")
+    assert len(waits) == 1, [f"{wait.filename}:{wait.lineno}" for wait in waits]

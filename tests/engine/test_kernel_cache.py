@@ -2,6 +2,8 @@
 
 import os
 import stat
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -116,3 +118,15 @@ def test_a_users_program_keeps_a_triton_cache_that_works():
     ensure_triton_cache()
 
     assert get_triton_cache() == default
+
+
+@pytest.mark.slow
+def test_fla_has_a_triton_cache_before_transformers_imports_it(tmp_path):
+    (tmp_path / "fla.py").write_text("import os; print('cache:', os.getenv('TRITON_CACHE_DIR'))")
+    (tmp_path / "file").touch()
+    program = "from cluster import OfflineScorer; import fla"
+    env = os.environ | {"HOME": str(tmp_path / "file")}
+
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=env)
+
+    assert f"cache: {tmp_path / 'tmp'}" in output.decode()

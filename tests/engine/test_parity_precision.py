@@ -1,4 +1,4 @@
-"""`verify` compares in true float32, whatever TF32's setting and whether or not fla is installed."""
+"""`verify` compares in true float32, whatever TF32's setting, with or without fla."""
 
 import os
 from functools import wraps

@@ -1,7 +1,10 @@
 """Qwen3.5 and Qwen3-Next compute each distinct token once, and match plain Transformers."""
 
+import os
+import sys
 from dataclasses import replace
 from importlib import import_module
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,6 +16,7 @@ from support.scans import branching_chats, compare_with_torch_scan, run_scan
 from support.scoring import alone, for_mixes, forwards, group, load_engine, rewards
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
+from cluster import Encoding
 from cluster.engine import execution_plan, self_checks
 from cluster.engine.kernels.cpu import INSTRUCTION_SETS
 from cluster.engine.model.model import PackedRewardModel
@@ -94,6 +98,60 @@ def test_the_padded_pieces_of_a_gpu_pass_on_their_state(monkeypatch):
 def test_the_torch_scan_is_not_the_wrapper_that_prefers_fla():
     modeling = import_module("transformers.models.qwen3_next.modeling_qwen3_next")
     assert delta_rules._get_torch_rule(modeling).__code__.co_name == delta_rules.TORCH_RULE
+
+
+@pytest.fixture
+def fla(hybrid, monkeypatch):
+    """Make the engine prefer a stand-in for fla, which records its options and its environment."""
+
+    def chunk_gated_delta_rule(*inputs, initial_state, cu_seqlens, **options):
+        package.calls.append(options | {"bounds": cu_seqlens.tolist(), **os.environ})
+        pieces = zip(*(x[0].split(cu_seqlens.diff().tolist()) for x in inputs), strict=True)
+        results = [
+            delta_rules.run_torch_rule(*piece, state[None], np.array([0, len(piece[0])]))
+            for piece, state in zip(pieces, initial_state, strict=True)
+        ]
+        outputs, finals = zip(*results, strict=True)
+        return torch.cat(outputs)[None], torch.cat(finals)
+
+    package = SimpleNamespace(__version__="0.6.2", __spec__=True, calls=[])
+    package.chunk_gated_delta_rule = chunk_gated_delta_rule
+    import_module("transformers.models.qwen3_next.modeling_qwen3_next")  # It must not see fla.
+    monkeypatch.setitem(sys.modules, "fla", package)
+    monkeypatch.setitem(sys.modules, "fla.ops.gated_delta_rule", package)
+    monkeypatch.setattr(delta_rules, "_list_autotuners", list)
+    monkeypatch.setattr(execution_plan, "list_scan_choices", lambda *_: ["fla", "torch"])
+    return package
+
+
+def test_fla_gets_its_chunk_indices_and_no_other_backend(fla, monkeypatch):
+    monkeypatch.setenv("FLA_FLASH_QLA", "1")
+    monkeypatch.delenv("FLA_INTRACARD_CP", raising=False)
+    run_scan("fla", torch.float32, [Encoding(np.full(n, n, np.int32)) for n in (70, 10)])
+    [call] = fla.calls
+    assert call["bounds"] == [0, 64, 192]
+    assert call["chunk_indices"].tolist() == [[0, 0], [1, 0], [1, 1]]
+    assert call["FLA_FLASH_QLA"] == call["FLA_INTRACARD_CP"] == "0"
+    assert os.environ["FLA_FLASH_QLA"] == "1"
+    assert "FLA_INTRACARD_CP" not in os.environ
+
+
+@pytest.mark.thorough
+def test_an_old_fla_leaves_the_torch_scan(hybrid, fla):
+    fla.__version__ = "0.5.2"
+    info = load_engine(hybrid, numerics="fast", **EXACT).info
+    assert "torch scan" in info.execution_plan
+    [fallback] = [line for line in info.fallbacks if "fla scan is not used" in line]
+    assert "fla 0.5.2 is installed" in fallback
+    assert "separate environment" in fallback
+    assert not fla.calls
+
+
+@pytest.mark.parametrize("version", ["0.6.2", "0.6.10", "0.7.0.dev1", "1.0"])
+def test_a_recent_fla_is_used(fla, version):
+    fla.__version__ = version
+    run_scan("fla", torch.float32, [Encoding(np.arange(10, dtype=np.int32))])
+    assert fla.calls
 
 
 def drop_states(monkeypatch):

@@ -21,10 +21,15 @@ from torch.nn.functional import silu, softplus
 from cluster.engine.attention import Recurrence, upload
 from cluster.engine.packing import Batch, IntArray
 from cluster.engine.recurrence import ScanFn
-from cluster.engine.recurrence.delta_rules import DeltaRule, run_fla_rule, run_torch_rule
+from cluster.engine.recurrence.delta_rules import (
+    CHUNK_TOKENS,
+    DeltaRule,
+    require_recent_fla,
+    run_fla_rule,
+    run_torch_rule,
+)
 from cluster.engine.recurrence.pieces import BEFORE_START, Piece, States, split_into_pieces
 
-CHUNK_TOKENS = 64
 CPU_PIECE_TOKENS = 64
 GPU_PIECE_TOKENS = 512
 FLA_CALL_TOKENS = 2048
@@ -66,6 +71,7 @@ def prepare_torch(batch: Batch, device: torch.device) -> ScanFn:
 
 def prepare_fla(batch: Batch, device: torch.device) -> ScanFn:
     """Return the scan of `batch` with fla's kernels, which take many pieces at once."""
+    require_recent_fla()
     pieces = split_into_pieces(batch, CHUNK_TOKENS, FLA_CALL_TOKENS)
     return _prepare(batch, device, _group_independent(pieces), _count_padded, run_fla_rule)
 

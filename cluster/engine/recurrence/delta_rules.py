@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -11,11 +12,15 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from cluster.engine.attention import upload
+from cluster.engine.environment import set_variable
+from cluster.engine.kernel_cache import ensure_triton_cache
 from cluster.engine.packing import IntArray
+from cluster.errors import install_hint
 
 DeltaRule = Callable[
     [Tensor, Tensor, Tensor, Tensor, Tensor, Tensor, IntArray], tuple[Tensor, Tensor]
@@ -26,6 +31,11 @@ The first five have one row for each token. `bounds` divides those rows into pie
 has an initial and a final state.
 """
 TORCH_RULE = "torch_chunk_gated_delta_rule"
+CHUNK_TOKENS = 64
+MIN_FLA_VERSION = (0, 6, 2)
+"""In older versions, a kernel's first configuration has a race on Blackwell GPUs."""
+FLA_BACKEND_VARIABLES = ("FLA_FLASH_QLA", "FLA_INTRACARD_CP")
+"""The switches of backends that split a sequence depending on what else is in the call."""
 
 
 def run_torch_rule(
@@ -77,6 +87,22 @@ def is_fla_installed() -> bool:
     return find_spec("fla") is not None
 
 
+if is_fla_installed():
+    # Transformers imports fla with a model's code. Without a cache, fla then finds no GPU for good.
+    ensure_triton_cache()
+
+
+def require_recent_fla() -> None:
+    """Raise ImportError if the installed fla is too old for batch-invariant rewards."""
+    version = getattr(import_module("fla"), "__version__", "of an unknown version")
+    if tuple(map(int, re.findall(r"\d+", version)[:3])) < MIN_FLA_VERSION:
+        raise ImportError(
+            f"fla {version} is installed, but reproducible rewards need "
+            f"{'.'.join(map(str, MIN_FLA_VERSION))} or newer. Run the service in a separate "
+            f"environment, because verl pins an older fla, and there run: {install_hint('fla')}"
+        )
+
+
 def run_fla_rule(
     query: Tensor,
     key: Tensor,
@@ -88,7 +114,7 @@ def run_fla_rule(
 ) -> tuple[Tensor, Tensor]:
     """Scan pieces with fla. It always gets states and bounds, which select its kernels."""
     rule = import_module("fla.ops.gated_delta_rule").chunk_gated_delta_rule
-    with _pin_configurations():
+    with _pin_configurations(), _disable_other_backends():
         output, final = rule(
             *(x[None] for x in (query, key, value, log_decay, strength)),
             initial_state=initial,
@@ -96,8 +122,26 @@ def run_fla_rule(
             use_qk_l2norm_in_kernel=True,
             cu_seqlens=upload(bounds, query.device),
             cu_seqlens_cpu=torch.from_numpy(bounds),
+            # fla's own upload of these would wait for the GPU.
+            chunk_indices=upload(_list_chunks(bounds), query.device),
         )
     return output[0], final
+
+
+def _list_chunks(bounds: IntArray) -> IntArray:
+    """Return a row for each chunk: the index of its piece, and its index within that piece."""
+    counts = -(-np.diff(bounds) // CHUNK_TOKENS)
+    rows = [(piece, chunk) for piece, count in enumerate(counts) for chunk in range(count)]
+    return np.array(rows, bounds.dtype)
+
+
+@contextmanager
+def _disable_other_backends() -> Iterator[None]:
+    """Keep fla from handing the call to another backend. It reads the variables on each call."""
+    with ExitStack() as stack:
+        for name in FLA_BACKEND_VARIABLES:
+            stack.enter_context(set_variable(name, "0"))
+        yield
 
 
 @contextmanager
