@@ -126,7 +126,8 @@ def launch(
         handle_torch_function(launch, first, name, grid, arguments, constants, in_place)
         return
     with torch.cuda.device_of(arguments[0]):  # type: ignore[no-untyped-call]
-        load_kernel(name)[grid](*arguments, **constants)
+        # Triton 3.10 changes the default of this option, which affects rounding.
+        load_kernel(name)[grid](*arguments, **constants, enable_fp_fusion=True)
 
 
 @functools.cache
