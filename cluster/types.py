@@ -300,6 +300,7 @@ class ModelInfo(Stored):
         head_settings: The engine settings that select the reward among the model's outputs (`head`,
             `label` and `activation`) as `name=value` pairs, or "" if none is set.
         answer_only: The `engine.answer_only` setting, or None if it is not reported.
+        adapter_plans: The `execution_plan` of each loaded adapter, by name, if it is reported.
     """
 
     model: str
@@ -324,6 +325,7 @@ class ModelInfo(Stored):
     fallbacks: tuple[str, ...] = ()
     head_settings: str = ""
     answer_only: bool | None = None
+    adapter_plans: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def source(self, adapter: str = "") -> tuple[str, str]:
         """Return the `model` and `revision` values for a `Score`.

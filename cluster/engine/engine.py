@@ -43,7 +43,7 @@ from cluster.engine.device import check_device, configure_cublas, resolve_device
 from cluster.engine.encoding.ambiguities import warn_about_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder, PairEncoder
 from cluster.engine.encoding.trained_padding import TrainedPadding, resolve_trained_padding
-from cluster.engine.execution_plan import select_execution_plan
+from cluster.engine.execution_plan import merge_headless_base, select_execution_plan
 from cluster.engine.footprint import is_below_default_limit, make_limit_error, require_weights_fit
 from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.heads.heads import HeadReader
@@ -59,7 +59,7 @@ from cluster.engine.loading.loading import require_loadable
 from cluster.engine.loading.memory import plan_memory
 from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.model_info import describe_model
+from cluster.engine.model_info import describe_adapters, describe_model
 from cluster.engine.out_of_memory import count_failed_allocations, run_if_it_fits
 from cluster.engine.packing import Batch
 from cluster.engine.prefix_cache import CachedForward, PrefixCache
@@ -111,6 +111,7 @@ class Engine:
         self.config = config
         self.adapters: Mapping[str, Engine] = {}
         self.info = describe_model(model, encoder, config)
+        self._own_fallbacks = self.info.fallbacks
         self._loaded_revision = self.info.revision
         custom_head = model.custom_head
         self._head_reader = (
@@ -301,6 +302,7 @@ class Engine:
             model = PackedRewardModel.load(config, memory.upcast_per_layer)
             model.lacks_memory_to_scan = lacks_memory_to_scan
         if is_headless(config):
+            merge_headless_base(model, config, encoder.max_tokens)
             engine = cls(model, encoder, config)
             engine.info = replace(engine.info, headless=True)
             engine.prefix_cache = PrefixCache(resolve_prefix_cache_bytes(config, model.device))
@@ -404,16 +406,9 @@ class Engine:
             name: self._load_adapter(name, adapter_config, config)
             for name, adapter_config in build_adapter_configs(config).items()
         }
-        revisions = {name: each.info.revision for name, each in engine.adapters.items()}
-        engine.info = replace(self.info, adapters=revisions)
-        if self.info.headless:  # A base model without a head never runs by itself.
-            first = next(iter(engine.adapters.values())).info
-            engine.info = replace(
-                engine.info,
-                forward=first.forward,
-                execution_plan=first.execution_plan,
-                fallbacks=first.fallbacks,
-            )
+        base = replace(self.info, fallbacks=self._own_fallbacks)
+        adapters = {name: each.info for name, each in engine.adapters.items()}
+        engine.info = describe_adapters(base, adapters)
         if engine.adapters != self.adapters:
             engine.size_prefix_cache()
         return engine
@@ -494,7 +489,7 @@ class Engine:
         engine.warm_up()
         engine._enable_prefix_cache(base_cache)
         engine._activation_bytes = measure_activation_bytes(model, config, encoder.max_tokens)
-        fallbacks = (*engine.info.fallbacks, *model.fallbacks)
+        fallbacks = engine._own_fallbacks = (*engine.info.fallbacks, *model.fallbacks)
         engine.info = replace(engine.info, execution_plan=str(execution_plan), fallbacks=fallbacks)
         return engine
 

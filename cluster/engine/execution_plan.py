@@ -26,7 +26,7 @@ from torch import nn
 from cluster.config import EngineConfig, Layers
 from cluster.engine import progress, self_checks
 from cluster.engine.attention import flash_versions, resolve_backend, tiled, varlen
-from cluster.engine.fp8 import disable_input_rounding
+from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers
 from cluster.engine.invariance import (
     GPU_ROW_STEP,
     candidate_sizes,
@@ -37,8 +37,14 @@ from cluster.engine.invariance import (
 )
 from cluster.engine.kernels import load_module_ops
 from cluster.engine.memory_limit import MemoryLimit
+from cluster.engine.model import lora
 from cluster.engine.model.compiled import compile_layers, has_compiler, uncompile_layers
-from cluster.engine.model.llama_layers import build_fused_layers, list_kernel_choices
+from cluster.engine.model.llama_layers import (
+    build_fused_layers,
+    has_merged_weights,
+    is_llama_like,
+    list_kernel_choices,
+)
 from cluster.engine.model.merged_linear import NativeLinear
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.model.module_kernels import (
@@ -48,6 +54,7 @@ from cluster.engine.model.module_kernels import (
     group_by_kind,
     list_supported_modules,
 )
+from cluster.engine.model.rope_scaling import find_rope_switch_length
 from cluster.engine.out_of_memory import NO_MEMORY_TO_CHECK, is_out_of_memory, run_if_it_fits
 from cluster.engine.padding import round_up_to_bucket
 from cluster.engine.recurrence.layers import list_scan_choices
@@ -121,6 +128,14 @@ def select_execution_plan(
         scan=model.scan,
         module_kernels=str(model.module_kernels) if model.module_kernels else None,
     )
+
+
+def merge_headless_base(model: PackedRewardModel, config: EngineConfig, max_tokens: int) -> None:
+    """Merge the projections of a base without a head, which has no plan, for its adapters."""
+    switch = find_rope_switch_length(model.module.config)
+    is_packed = model.numerics != "reference" and (switch is None or max_tokens <= switch)
+    if is_packed and config.layers == "auto":
+        build_fused_layers(model.module, "torch")
 
 
 def _select_attention(model: PackedRewardModel, max_tokens: int) -> None:
@@ -269,8 +284,7 @@ def configure_layers(model: PackedRewardModel, max_rows: int, layers: Layers = "
     if model.numerics == "reference":
         return
     if layers == "auto":
-        _fuse_layers(model, list_kernel_choices(model.module))
-        _select_module_kernels(model)
+        _select_kernels(model)
     if model.device.type == "cpu" and model.fused_layers is None:
         transpose_weights(model.module.base_model)
     fused = model.fused_layers
@@ -281,6 +295,21 @@ def configure_layers(model: PackedRewardModel, max_rows: int, layers: Layers = "
         _select_row_sizes(model, max_rows)
     elif model.device.type == "cpu":  # Use few sizes: oneDNN builds a kernel for each row count.
         model.row_sizes = candidate_sizes("cpu", max_rows)
+
+
+def _select_kernels(model: PackedRewardModel) -> None:
+    """Select the fused layers, or else kernels for the norms and MLPs, if the model allows it."""
+    module = model.module
+    choices = list_kernel_choices(module)
+    has_kernels = is_llama_like(module) or list_supported_modules(module, model.device, model.dtype)
+    reason = lora.find_unsupported_feature(module) if has_kernels else None
+    if choices and model.shares_base and not has_merged_weights(module):
+        reason = "the adapter's base model does not use the fused layers"
+    if reason is None:
+        _fuse_layers(model, choices)
+        _select_module_kernels(model)
+    elif not find_fp8_layers(module):
+        model.record_fallback(f"Using Transformers' layers, which are slower: {reason}")
 
 
 def _fuse_layers(model: PackedRewardModel, choices: list[str]) -> None:
@@ -337,7 +366,7 @@ def _select_row_sizes(model: PackedRewardModel, max_rows: int) -> None:
         model.record_fallback(
             f"Forward passes are limited to about {rows} tokens: larger ones ran out of memory"
         )
-    if not model.row_sizes:
+    if not model.row_sizes and not _unfuse_adapter(model, rows):
         _disable_batching(model, _explain_missing_sizes(model))
     elif model.row_sizes[0] > GPU_ROW_STEP:
         model.record_fallback(
@@ -346,6 +375,22 @@ def _select_row_sizes(model: PackedRewardModel, max_rows: int) -> None:
         )
     if model.row_sizes and model.device.type != "cpu":
         _report_dropped_sizes(model, candidate_sizes("cuda", rows))
+
+
+def _unfuse_adapter(model: PackedRewardModel, max_rows: int) -> bool:
+    """Give a fused adapter Transformers' layers if those have batch-invariant sizes."""
+    fused = model.fused_layers
+    if fused is None or not lora.has_adapter(model.module):
+        return False
+    model.fused_layers = None
+    if not run_if_it_fits(_probe_row_sizes, model, max_rows):
+        model.fused_layers = fused
+        return False
+    model.record_fallback(
+        "Using Transformers' layers, which are slower: the adapter's fused layers are not "
+        "batch-invariant on this device; set `numerics: fast` to use them"
+    )
+    return True
 
 
 def _report_dropped_sizes(model: PackedRewardModel, tried: tuple[int, ...]) -> None:
@@ -386,9 +431,9 @@ def _explain_missing_sizes(model: PackedRewardModel) -> str:
             "`replica.backend: vllm`"
         )
     cause = "no matmul size is batch-invariant on this device"
-    if model.device.type != "cpu":
-        return f"{cause}; set `numerics: fast` to keep batching"
     threads = torch.get_num_threads()
+    if model.device.type != "cpu" or threads.bit_count() == 1:
+        return f"{cause}; set `numerics: fast` to keep batching"
     return f"{cause} with {threads} threads; try setting OMP_NUM_THREADS to a power of two"
 
 
@@ -435,7 +480,7 @@ def _disable_until_invariant(model: PackedRewardModel, max_tokens: int) -> None:
             _select_row_sizes(model, model.row_sizes[-1])
         elif model.module_kernels is not None:
             model.module_kernels = None
-        else:
+        elif not _unfuse_adapter(model, model.row_sizes[-1]):
             _disable_batching(model, "the batch invariance self-check failed on this device")
 
 

@@ -75,7 +75,7 @@ class _Model:
         return is_known and self.text.hidden_act == "silu"
 
     def is_fused(self, config: EngineConfig) -> bool:
-        """Return whether the execution plan will have the fused layers."""
+        """Return whether the plan is sure to have the fused layers. Some adapters cannot."""
         switch = find_rope_switch_length(self.text)
         is_packed = config.numerics != "reference" and (switch or math.inf) >= self.longest(config)
         is_plain = config.tensor_parallel == 1 and not has_adapters(config)

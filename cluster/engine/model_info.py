@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
+
 import torch
 
 from cluster.config import EngineConfig
@@ -62,4 +65,29 @@ def describe_model(
         fallbacks=list_device_fallbacks(config.device),
         head_settings=describe_head_settings(config),
         answer_only=config.answer_only,
+    )
+
+
+def describe_adapters(base: ModelInfo, adapters: Mapping[str, ModelInfo]) -> ModelInfo:
+    """Add the revisions, execution plans and fallbacks of `adapters` to the description `base`."""
+    if base.headless:  # A base model without a head never runs by itself.
+        first, *others = adapters.values()
+        common = [text for text in first.fallbacks if all(text in o.fallbacks for o in others)]
+        base = replace(
+            base,
+            forward=first.forward,
+            execution_plan=first.execution_plan,
+            fallbacks=tuple(common),
+        )
+    own = [
+        f"Adapter {name!r}: {text}"
+        for name, adapter in adapters.items()
+        for text in adapter.fallbacks
+        if text not in base.fallbacks
+    ]
+    return replace(
+        base,
+        adapters={name: adapter.revision for name, adapter in adapters.items()},
+        adapter_plans={name: adapter.execution_plan for name, adapter in adapters.items()},
+        fallbacks=(*base.fallbacks, *own),
     )

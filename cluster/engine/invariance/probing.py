@@ -222,12 +222,14 @@ def _limit_work(sizes: Sequence[int], n_weights: int) -> list[int]:
 
 
 def _select_distinct(layers: Sequence[Matmul]) -> list[Matmul]:
-    """Return one layer for each combination of type, shape, bias and strides among `layers`."""
-    kinds = {
-        (type(m), m.in_features, m.out_features, m.bias is None, next(m.parameters()).stride()): m
-        for m in layers
-    }
-    return list(kinds.values())
+    """Return one layer for each combination of type, shape, bias and layout among `layers`."""
+    return list({_describe_kind(layer): layer for layer in layers}.values())
+
+
+def _describe_kind(layer: Matmul) -> tuple[object, ...]:
+    shape = layer.in_features, layer.out_features
+    strides = next(layer.parameters()).stride()
+    return type(layer), shape, layer.bias is None, strides, getattr(layer, "layout", None)
 
 
 def _apply(layer: Matmul, rows: Tensor, n_rows: int) -> Tensor:

@@ -3,7 +3,7 @@
 The query, key and value projections share one matmul, and so do the MLP's gate and up projections.
 Each step between the matmuls is one call of a `Kernels` method. After the last layer's attention,
 only the tokens that the reward head reads (the pooled tokens) are computed. The weights are shared
-with the Transformers model, not copied.
+with the Transformers model, not copied. `lora.py` adds a plain LoRA adapter to the matmuls.
 
 All steps but attention are row-wise, so a long chat runs them in pieces, as in PrefillOnly (arXiv
 2505.07203). Only its hidden states, queries, keys and values are then whole.
@@ -24,7 +24,9 @@ import torch
 from torch import Tensor
 
 from cluster.engine.attention import AttentionFn, LayerAttention
+from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.kernels import Kernels, list_supported_kernels, load_kernels
+from cluster.engine.model import lora
 from cluster.engine.model.merged_linear import Matmul, can_merge, is_merged, merge
 from cluster.engine.padding import map_rows
 
@@ -47,9 +49,10 @@ class LlamaLayers:
     def list_matmuls(self) -> list[Matmul]:
         """Return every linear layer that a forward pass calls."""
         return [
-            linear
+            matmul
             for layer in self._layers
             for linear in (layer.qkv, layer.output, layer.gate_up, layer.down)
+            for matmul in (linear.matmuls if isinstance(linear, lora.LoraLinear) else [linear])
         ]
 
     @torch.inference_mode()
@@ -136,10 +139,13 @@ class _Layer:
         self.head_size: int = attention.head_dim
         self.n_heads: int = attention.q_proj.out_features // self.head_size
         self.n_kv: int = attention.k_proj.out_features // self.head_size
-        groups = _group_projections(layer)
+        groups = _group_base_layers(layer)
         # Moving all of a layer's matrices leaves one gap in GPU memory, which the next layer fills.
         move = layer.input_layernorm.weight.is_cuda and not is_merged(groups[0])
-        self.qkv, self.output, self.gate_up, self.down = (merge(g, ops, move) for g in groups)
+        self.qkv, self.output, self.gate_up, self.down = (
+            lora.add_lora(merge(group, ops, move), projections)
+            for group, projections in zip(groups, _group_projections(layer), strict=True)
+        )
         if move:
             torch.cuda.empty_cache()
         self.norm = layer.input_layernorm
@@ -154,18 +160,30 @@ class _Layer:
         self.attention = LayerAttention(attention.scaling, window, layer=attention.layer_idx)
 
 
+def is_llama_like(module: Any) -> bool:
+    """Return whether the fused layers implement the architecture of `module`."""
+    body = module.base_model
+    is_known = type(body).__name__ in {f"{family}Model" for family in FAMILIES}
+    return is_known and body.config.hidden_act == "silu"
+
+
+def has_merged_weights(module: Any) -> bool:
+    """Return whether the fused layers of a Llama-like `module` would move no weight of its base."""
+    layers = module.base_model.layers
+    return all(is_merged(group) for layer in layers for group in _group_base_layers(layer))
+
+
 def list_kernel_choices(module: Any) -> list[str]:
     """Return the names of the kernels that suit the device and dtype of `module`, fastest first.
 
     The list is empty if the fused forward does not support the model.
     """
     body = module.base_model
-    is_known = type(body).__name__ in {f"{family}Model" for family in FAMILIES}
-    if not is_known or body.config.hidden_act != "silu":
+    if not is_llama_like(module) or lora.find_unsupported_feature(module):
         return []
-    if any(hasattr(part, "base_layer") for part in body.modules()):  # PEFT layers
+    if lora.has_adapter(module) and find_fp8_layers(module):
         return []
-    if not all(can_merge(group) for layer in body.layers for group in _group_projections(layer)):
+    if not all(can_merge(group) for layer in body.layers for group in _group_base_layers(layer)):
         return []
     weight = body.norm.weight
     first = body.layers[0]
@@ -196,8 +214,13 @@ def build_fused_layers(module: Any, kernels: str | None = None) -> LlamaLayers |
     return LlamaLayers(module.base_model, kernels or choices[-1])
 
 
-def _group_projections(layer: Any) -> list[list[Matmul]]:
-    """Return the linear layers of a decoder layer, grouped by their input."""
+def _group_base_layers(layer: Any) -> list[list[Matmul]]:
+    """Return `_group_projections` without their adapter."""
+    return [list(map(lora.get_base_layer, group)) for group in _group_projections(layer)]
+
+
+def _group_projections(layer: Any) -> list[list[Any]]:
+    """Return the projections of a decoder layer, grouped by their input."""
     attention = layer.self_attn
     mlp = layer.mlp
     return [

@@ -86,6 +86,7 @@ class PackedRewardModel(nn.Module):
         recurrent_layers: The model's Gated DeltaNet layers.
         scan: The scan that runs those layers on packed batches. Without one, they cannot be packed.
         lacks_memory_to_scan: Whether packing those layers exceeds the memory limit.
+        shares_base: Whether this is an adapter on another model's weights, which must not move.
         transformers_attention: The attention implementation of the Transformers forward pass.
         not_packed: Why the model fell back to the Transformers forward pass, or "".
         fallbacks: A message for each faster option that is not used, with the reason.
@@ -125,6 +126,7 @@ class PackedRewardModel(nn.Module):
         self.recurrent_layers = list_recurrent_layers(module)
         self.scan: ScanName | None = None
         self.lacks_memory_to_scan = False
+        self.shares_base = False
         self.transformers_attention = _find_transformers_attention(module)
         self.not_packed = ""
         self.shares_prefixes = numerics != "reference"
@@ -188,6 +190,7 @@ class PackedRewardModel(nn.Module):
         set_attention(module, self.transformers_attention)
         adapted = self.from_loaded_module(module, config)
         adapted.lacks_memory_to_scan = self.lacks_memory_to_scan
+        adapted.shares_base = True
         return adapted
 
     @classmethod

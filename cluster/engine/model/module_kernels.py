@@ -67,8 +67,7 @@ class ModuleKernels:
 
 def list_supported_modules(module: Any, device: torch.device, dtype: torch.dtype) -> list[Any]:
     """Return the norms and MLPs of the text layers of `module` that the kernels can run."""
-    is_adapter = any(hasattr(part, "base_layer") for part in module.modules())
-    if is_adapter or find_fp8_layers(module):
+    if find_fp8_layers(module):
         return []
     known = [part for part in get_text_model(module).modules() if _is_known(part)]
     if device.type == "cuda":

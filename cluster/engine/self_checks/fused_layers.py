@@ -2,7 +2,8 @@
 
 A float32 copy of the model gives the reference for a few short conversations. The fused layers must
 match it in float32, where rounding is too small to hide a fault. For a 16-bit model, the copy is
-then rounded to that dtype and run through both kinds of layers.
+then rounded to that dtype and run through both kinds of layers. In the Transformers layers, PEFT
+runs an adapter.
 
 Shape legend: N conversations, D hidden size.
 """
@@ -10,9 +11,10 @@ Shape legend: N conversations, D hidden size.
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers
 from cluster.engine.kernels import Kernels, eager, load_kernels
@@ -67,7 +69,7 @@ def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = No
         if model.dtype is not torch.float32:
             trial.fused_layers = None
             trial.attention = model.attention
-            reduced.get_input_embeddings().weight = model.module.get_input_embeddings().weight
+            _share_embeddings(reduced, model.module)
             for copied, original in zip(reduced.parameters(), originals, strict=True):
                 if copied is not original:
                     copied.data = original.data if original.is_cuda else original.data.clone()
@@ -79,6 +81,14 @@ def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = No
         return True
     ops = load_kernels(kernels, model.device, model.dtype)
     return _quantizes_like_torch(ops, truth_ND.to(model.dtype))
+
+
+def _share_embeddings(reduced: Any, module: Any) -> None:
+    """Give `reduced` the token embeddings of `module`. An adapter may have added a second table."""
+    copies, originals = (each.get_input_embeddings().modules() for each in (reduced, module))
+    for copied, original in zip(copies, originals, strict=True):
+        if isinstance(copied, nn.Embedding):
+            copied.weight = original.weight
 
 
 def _quantizes_like_torch(kernels: Kernels, inputs_ND: Tensor) -> bool:

@@ -83,7 +83,9 @@ def _list_shared_layers(module: Any) -> tuple[list[Any], list[Any]]:
     """
 
     def select(root: nn.Module, kind: type[nn.Embedding | nn.Linear]) -> list[Any]:
-        found = (part for part in root.modules() if isinstance(part, kind))
+        # PEFT would round its inputs to the dtype of a shared LoRA matrix.
+        parts = (part for path, part in root.named_modules() if ".lora_" not in path)
+        found = (part for part in parts if isinstance(part, kind))
         return [part for part in found if part.weight.is_cuda and part.weight.itemsize == 2]
 
     body = module.base_model

@@ -96,11 +96,15 @@ def _describe_execution(now: Snapshot) -> list[str]:
     Each distinct combination is followed by the faster options that were rejected at load time.
     """
     lines = []
-    plans = Counter((model.execution_plan, model.fallbacks) for model in now.models)
-    for (plan, fallbacks), count in plans.items():
+    plans = Counter(
+        (model.execution_plan, tuple(model.adapter_plans.items()), model.fallbacks)
+        for model in now.models
+    )
+    for (plan, adapter_plans, fallbacks), count in plans.items():
         if plan:
             share = f" ({count} of {len(now.models)} replicas)" if len(plans) > 1 else ""
             lines.append(f"execution plan{share}: {plan}")
+        lines += [f"execution plan of adapter {name}: {each}" for name, each in adapter_plans]
         lines += [f"fallback: {fallback}" for fallback in fallbacks]
     return lines
 

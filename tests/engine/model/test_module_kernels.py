@@ -123,15 +123,15 @@ def test_bfloat16_is_batch_invariant_and_as_accurate_as_transformers(tmp_path, f
 
 
 @pytest.mark.thorough
-def test_an_adapter_on_a_running_base_matches_peft_without_the_kernels(
-    gemma, tmp_path, kernel_calls
-):
+@pytest.mark.parametrize("family", ["gemma3", "qwen3_5"])
+def test_an_adapter_on_a_running_base_matches_peft_with_the_kernels(family, tmp_path, kernel_calls):
+    folder = save(tmp_path / "base", family)
     settings = LoraConfig(task_type="SEQ_CLS", target_modules="all-linear", init_lora_weights=False)
     torch.manual_seed(0)
-    peft = get_peft_model(AutoModelForSequenceClassification.from_pretrained(gemma), settings)
+    peft = get_peft_model(AutoModelForSequenceClassification.from_pretrained(folder), settings)
     peft.eval().save_pretrained(tmp_path)
     expected = [peft(torch.tensor([chat.input_ids.tolist()])).logits.item() for chat in CHATS]
-    engine = load_engine(gemma, prompt_cache_mib=0, **FAST)
+    engine = load_engine(folder, prompt_cache_mib=0, **FAST)
     base = rewards(engine, CHATS)
 
     engine = engine.with_adapters(replace(engine.config, adapters={"a": str(tmp_path)}))
@@ -139,7 +139,7 @@ def test_an_adapter_on_a_running_base_matches_peft_without_the_kernels(
     adapted = rewards(engine, [replace(chat, adapter="a") for chat in CHATS])
 
     assert adapted == pytest.approx(expected, abs=1e-4)
-    assert kernel_calls == []
+    assert set(kernel_calls) == {"norm", "gate_mul"}
     assert rewards(engine, CHATS) == base
 
 
@@ -164,9 +164,14 @@ def test_new_weights_give_the_rewards_of_a_fresh_load_also_after_sleep(tmp_path,
 
 
 @pytest.mark.thorough
-def test_an_adapter_that_is_loaded_alone_gets_no_kernels(gemma, tmp_path):
-    adapter = save_adapter(tmp_path, gemma, task_type="SEQ_CLS")
-    assert load_engine(adapter, **FAST).info.execution_plan.startswith(NEITHER)
+def test_an_adapter_that_is_loaded_alone_gets_the_kernels_if_it_is_plain(gemma, tmp_path):
+    plain = save_adapter(tmp_path / "plain", gemma, task_type="SEQ_CLS")
+    assert load_engine(plain, **FAST).info.execution_plan.startswith(BOTH)
+
+    with_norm = save_adapter(tmp_path / "norm", gemma, modules_to_save=["model.norm"])
+    info = load_engine(with_norm, **FAST).info
+    assert info.execution_plan.startswith(NEITHER)
+    assert "the adapter replaces a whole module (norm)" in info.fallbacks[-1]
 
 
 @pytest.mark.thorough
