@@ -316,6 +316,9 @@ def _fuse_layers(model: PackedRewardModel, choices: list[str]) -> None:
     model.fused_layers = None
     for kernels in choices:
         try:
+            # The check runs up to the first adapted layer, and would copy unmerged weights.
+            if model.device.type == "cuda" and lora.has_adapter(model.module):
+                build_fused_layers(model.module, "torch")
             if self_checks.are_fused_layers_accurate(model, kernels):
                 model.fused_layers = build_fused_layers(model.module, kernels)
                 return

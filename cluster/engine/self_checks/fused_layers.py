@@ -70,9 +70,11 @@ def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = No
             trial.fused_layers = None
             trial.attention = model.attention
             _share_embeddings(reduced, model.module)
-            for copied, original in zip(reduced.parameters(), originals, strict=True):
+            for (name, copied), original in zip(reduced.named_parameters(), originals, strict=True):
+                # A copied LoRA matrix is an inference tensor, so it cannot multiply shared data.
+                is_shared = original.is_cuda and ".lora_" not in name
                 if copied is not original:
-                    copied.data = original.data if original.is_cuda else original.data.clone()
+                    copied.data = original.data if is_shared else original.data.clone()
             baseline = measure_error()
             trial.fused_layers = build_fused_layers(reduced, kernels)
             if not measure_error() <= 2 * baseline + LAYERS_NOISE < math.inf:
