@@ -172,10 +172,10 @@ class RewardManager:
         in_prompt, in_response = _find_tokens(item)
         prompt_ids = prompt[in_prompt].tolist()
         seen = self._decode(prompt_ids)
-        if len(prompt_ids) == self._max_prompt_tokens:
-            seen = repair_cut_prompt(self._converter, seen)
-        ids = response[in_response].tolist()
         messages = list(columns["raw_prompt"])
+        if len(prompt_ids) == self._max_prompt_tokens:
+            seen = repair_cut_prompt(self._converter, seen, messages)
+        ids = response[in_response].tolist()
         # Only whole batches have this mask. The agent loop, which scores each rollout, omits it.
         authors = tensors.get("response_mask")
         if authors is not None:

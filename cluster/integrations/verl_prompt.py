@@ -6,6 +6,9 @@ the response, and a cut can damage both. No text of an earlier turn may become t
 
 from __future__ import annotations
 
+from typing import Any
+
+from cluster.data.conversation import check_messages
 from cluster.data.converter import Converter
 from cluster.data.text.generation import THINK, strip_empty_reasoning
 from cluster.data.text.reasoning import REASONING_TAGS
@@ -13,17 +16,19 @@ from cluster.data.text.template_parser import TemplateParser
 from cluster.errors import InvalidInput
 
 
-def repair_cut_prompt(converter: Converter, prompt: str) -> str:
-    """Return a readable prompt that starts the response only with tags or the template's text.
+def repair_cut_prompt(converter: Converter, prompt: str, messages: Any) -> str:
+    """Return a readable prompt that starts the response with no text of an earlier turn.
 
     A prompt that is like that already stays as it is. An unreadable one loses its tool definitions.
     """
     parser = converter.policy
     assert parser is not None
     prefill = _read_prefill(converter, parser, prompt)
+    kept = parser.find_prefill(prompt) if prefill is None else prefill
+    if not _ends_with_question(parser, prompt.removesuffix(kept), messages):
+        kept = _drop_earlier_text(parser, kept)
     if prefill is None:
-        return parser.markup.header + _drop_earlier_text(parser, parser.find_prefill(prompt))
-    kept = _drop_earlier_text(parser, prefill)
+        return parser.markup.header + kept
     if kept == prefill:
         return prompt
     shortened = prompt.removesuffix(prefill) + kept
@@ -40,7 +45,18 @@ def _read_prefill(converter: Converter, parser: TemplateParser, prompt: str) -> 
         if parser.has_definitions(prompt):
             return None
         parsed = None
+    if parsed and not parsed[0].tools and parser.has_definitions(prompt):
+        return None  # Its messages would replace `raw_prompt`, although a cut may have joined them.
     return parsed[1] if parsed else parser.find_prefill(prompt)
+
+
+def _ends_with_question(parser: TemplateParser, text: str, messages: Any) -> bool:
+    """Return whether `text` ends with the last user message, and with no earlier one."""
+    checked = check_messages(messages, allow_media=True)
+    questions = [each["content"].strip() for each in checked if each["role"] == "user"]
+    before = text.removesuffix(parser.markup.header).rstrip()
+    matches = [before.endswith(question) for question in questions]
+    return any(matches[-1:]) and not any(matches[:-1])
 
 
 def _drop_earlier_text(parser: TemplateParser, prefill: str) -> str:

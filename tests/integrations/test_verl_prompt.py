@@ -66,14 +66,18 @@ def render(tokenizer, tools=None):
 
 
 @pytest.mark.parametrize("tools", [None, TOOLS], ids=["plain", "tools"])
-@pytest.mark.parametrize("name", ["qwen2_5", *map(slow, ("qwen3", "llama3_1", "gptoss"))])
+@pytest.mark.parametrize(
+    "name", ["qwen2_5", *map(slow, ("qwen3", "qwen3_5_nothink", "llama3_1", "gptoss"))]
+)
 async def test_a_cut_adds_nothing_to_the_response(read, name, tools):
     tokenizer = make_tokenizer(name)
     ids = tokenizer.encode(render(tokenizer, tools))
     manager = build(tokenizer)
     for side, limit in product(CUTS, range(len(ids), 0, -len(ids) // 25)):
         chat = await read(manager, tokenizer, CUTS[side](ids, limit))
-        assert chat.messages[-1] == answer(SAID), (side, limit)
+        *earlier, last = chat.messages
+        assert earlier == CHAT, (side, limit)
+        assert last["content"].removeprefix("<think>").lstrip() == SAID, (side, limit)
 
 
 async def test_a_readable_prompt_keeps_its_tools_but_not_an_earlier_answer(read):
@@ -90,15 +94,17 @@ async def test_a_readable_prompt_keeps_its_tools_but_not_an_earlier_answer(read)
 @pytest.mark.parametrize("n_cut", [0, 2])
 async def test_reasoning_that_the_prompt_has_opened_stays_reasoning(read, ending, n_cut):
     tokenizer = make_tokenizer("qwen3")
-    ids = tokenizer.encode(render(tokenizer, TOOLS) + ending)[n_cut:]
+    before_first_answer = render(tokenizer, TOOLS).partition("It is")[0]
+    ids = tokenizer.encode(before_first_answer + ending)[n_cut:]
     chat = await read(build(tokenizer), tokenizer, ids, f"Hm.</think>{SAID}")
     assert chat.messages[-1]["content"].replace("\n", "") == f"<think>Hm.</think>{SAID}"
 
 
-async def test_the_prefill_of_a_shorter_prompt_stays(read):
+@pytest.mark.parametrize(("n_cut", "n_spare"), [(0, 1), (0, 0), (2, 0)])
+async def test_a_prefill_after_the_last_question_stays(read, n_cut, n_spare):
     tokenizer = make_tokenizer("qwen2_5")
-    ids = tokenizer.encode(render(tokenizer) + "Well. ")
-    chat = await read(build(tokenizer, len(ids) + 1), tokenizer, ids)
+    ids = tokenizer.encode(render(tokenizer) + "Well. ")[n_cut:]
+    chat = await read(build(tokenizer, len(ids) + n_spare), tokenizer, ids)
     assert chat.messages[-1] == answer(f"Well. {SAID}")
 
 
