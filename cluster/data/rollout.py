@@ -252,7 +252,7 @@ def _split_at_headers(
     reader = get_header_reader(parser)
     is_missing = len(parts) // 2 < (n_replies or 1)
     may_have_replies = is_missing or not parser.reads_results
-    closings = [stop for stop in stops if stop in parser.markup.closing]
+    closings = [stop for stop in stops if stop in parser.markup.turn_ends]
     split: list[Part] = []
     for part in parts:
         if not isinstance(part, str):

@@ -64,7 +64,7 @@ class Markup:
         markers: The added tokens that separate turns.
         stops: The tokens that end the policy's turn, and the padding tokens, the longest first.
         stop: Matches any of `stops`.
-        turn_ends: Those of `stops` that are not only padding, after which generation goes on.
+        turn_ends: `stops` without the tokens that only pad, after which generation goes on.
         role_token: Matches the added tokens that open a turn after one of `stops`.
         closing: The text after a final response.
         prefill: What the generation prompt writes after `header`, such as `<think>`.
@@ -91,9 +91,8 @@ class Markup:
         self.closing = _find_text(rendered, "assistant", END)
         between = self.header + _find_text(rendered, "assistant", "user")
         self.markers = [t for t in self._tokens.findall(between) if not _THINK_TAG.match(t)]
-        written_stops = self._find_stops(rendered)
-        self.turn_ends = {*written_stops, *template.padding[:1]}  # The EOS is the first.
-        stops = [*self.turn_ends, *template.other_stops, *template.padding]
+        stops = [*self._find_stops(rendered), *template.other_stops, *template.padding]
+        self.turn_ends = {stop for stop in stops if "pad" not in stop.lower()}
         self.stops = tuple(sorted(set(stops), key=lambda stop: (-len(stop), stop)))
         self.stop = compile_alternatives(self.stops)
         after_stop = rf"(?:{self.stop.pattern})\s*({self._tokens.pattern})"
