@@ -254,6 +254,7 @@ def test_title_lines_are_skipped_with_one_warning(
         (",q,a\n0,question,answer\n", {"index": "0", "q": "question", "a": "answer"}),
         ('q,a\nx,"y\ninput;output;z\n"\n', {"q": "x", "a": "y\ninput;output;z\n"}),
         ("q,a\nx;y;input;output;z,b\n", {"q": "x;y;input;output;z", "a": "b"}),
+        ('q,"a, b"\ninput,output\n', {"q": "input", "a, b": "output"}),
         ("prompt\ninput|output\n", {"prompt": "input|output"}),
     ],
 )

@@ -56,7 +56,7 @@ def find_header_below_title(start: str, delimiter: str) -> Header | None:
             return None  # JSON lines
         elif count_known_columns(cells) > 1:
             follows_blank = not lines[line - 2].replace(delimiter, "").strip()
-            follows_prose = f"{delimiter} " in first_text and f"{delimiter} " not in text
+            follows_prose = _is_prose(first_text, delimiter) and not _is_prose(text, delimiter)
             is_header = follows_blank or follows_prose or not _is_row_of(first, cells)
             return Header(line, text, delimiter) if is_header else None
         elif len(cells) == 1:
@@ -70,6 +70,10 @@ def count_known_columns(cells: Sequence[str]) -> int:
     """Return how many of the standard fields `cells` name."""
     names = set(map(normalize_name, cells))
     return sum(not names.isdisjoint(aliases) for aliases in NAMES.values())
+
+
+def _is_prose(line: str, delimiter: str) -> bool:
+    return f"{delimiter} " in line and '"' not in line
 
 
 def _strip_padding(cells: Sequence[str]) -> list[str]:
