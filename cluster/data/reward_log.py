@@ -66,7 +66,7 @@ class RewardLog:
             if cause not in uses and len(uses) >= MAX_CAUSES:
                 cause = ""
             uses[cause] = n = uses[cause] + 1
-        if code == TooLong.code and "request body" not in message:
+        if code == TooLong.code and " body" not in message:
             message += (
                 ". A model's limit includes the reasoning, unless `engine.answer_only` is set"
             )

@@ -87,7 +87,7 @@ def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
     used = list_gdpo_keys(config)
     if used and uses_newer_trainer(config):
         logger.warning("verl will fail in its first step: %s.", explain_gdpo())
-    if used and set(used).isdisjoint(keys):
+    elif used and set(used).isdisjoint(keys):
         logger.warning(
             "verl will ignore the service's total: the estimator gdpo trains only on "
             "algorithm.gdpo_reward_keys (%s). Add %r to them, with a weight if you set "
