@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from support.public_templates import answer, user
 
+from cluster.data.response import parse_response
 from cluster.errors import NotReady
 
 pytestmark = pytest.mark.usefixtures("url")
@@ -57,6 +58,13 @@ async def test_the_model_gets_the_messages_and_a_rule_the_label(verifier, scorer
     assert await verify(verifier, prompt, "12") == reward([*prompt, answer("12")])
     assert scorer.rows == [[{"answer": "12"}]]
     assert f"--remap_verifier math={verifier.name}`" in GUIDE
+
+
+async def test_the_prefill_marks_reasoning_that_was_cut_off(verifier, scorer):
+    verifier.async_call.__globals__["PREFILL"] = "<think>"
+    await verify(verifier, [user("What is 7 + 5?")], "Maybe 12, but")
+    [chat], *_ = scorer.asked[-1]
+    assert not parse_response(chat).finished
 
 
 async def test_a_failed_sample_gets_the_substitute(verifier):

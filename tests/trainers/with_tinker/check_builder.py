@@ -1,6 +1,7 @@
 """The manual's group builder for tinker-cookbook, with a model, a rule and a group reward."""
 
 import asyncio
+import copy
 import pickle
 from importlib import import_module
 
@@ -10,7 +11,7 @@ from support.public_templates import answer
 from trainers import recipes
 from trainers.reference import score_chat
 from trainers.reward_code.documented import PROMPT, write_module
-from trainers.with_tinker.groups import build_group, run_group
+from trainers.with_tinker.groups import CUT, build_group, run_group
 
 from cluster.errors import NotReady
 
@@ -50,14 +51,21 @@ def test_concurrent_groups_add_their_rewards_to_those_of_the_environment(builder
         assert group.get_total_rewards() == pytest.approx(own + added, abs=1e-5)
 
 
-def test_reasoning_is_not_part_of_the_answer(builder, policy):
-    """The renderer makes it `reasoning_content`, which the template of `tiny` omits."""
-    reasoning = "<think>\nIs it \\boxed{12}?\n</think>\n\n"
-    responses = [r"\boxed{12}", "I do not know.", r"It is \boxed{13}."]
+def test_reasoning_is_not_the_answer_even_if_it_is_cut_off(builder, policy):
+    policy = copy.deepcopy(policy)
+    policy.add_tokens(["<think>", "</think>"])  # The renderer needs them as tokens.
+    builder = build_group(type(builder), policy, size=3, prefix=[SYSTEM], template="qwen3_5")
+    reasoning = r"Is it \boxed{12}"
+    endings = ["?\n</think>\n\n\\boxed{12}", "?\n</think>\n\nI do not see", CUT]
+    responses = [reasoning + ending for ending in endings]
 
-    group = asyncio.run(run_group(builder, [reasoning + text for text in responses], policy))
+    group = asyncio.run(run_group(builder, responses, policy))
 
-    _, added = compute_rewards(responses)
+    chats = [[SYSTEM, *PROMPT, answer(f"<think>\n{text}")] for text in responses]
+    quality = np.array([score_chat(chat) for chat in chats])
+    lengths = np.array([len(r"\boxed{12}"), len("I do not see"), 0])
+    brevity = (lengths.mean() - lengths) / np.ptp(lengths)
+    added = recipes.MODEL_WEIGHT * quality + [1, 0, 0] + brevity
     assert group.final_rewards_G == pytest.approx(added, abs=1e-5)
 
 

@@ -10,6 +10,9 @@ from tinker_cookbook.renderers import get_renderer
 from tinker_cookbook.rl.rollouts import do_group_rollout_and_filter_constant_reward
 from trainers.reward_code.documented import PROMPT
 
+CUT = ", but"
+"""A response that ends like this has hit the length limit."""
+
 
 class SumEnv(MathEnv):
     """The cookbook's environment, with the question as it is given."""
@@ -19,8 +22,10 @@ class SumEnv(MathEnv):
         return ""
 
 
-def build_group(builder: type, policy: Any, size: int, prefix: Sequence[Any] = ()) -> Any:
-    renderer = get_renderer("qwen3", policy)
+def build_group(
+    builder: type, policy: Any, size: int, prefix: Sequence[Any] = (), template: str = "qwen3"
+) -> Any:
+    renderer = get_renderer(template, policy)
     return builder(partial(SumEnv, PROMPT[0]["content"], "12", renderer, [*prefix]), size)
 
 
@@ -29,9 +34,12 @@ async def run_group(builder: Any, responses: Sequence[str], policy: Any, **optio
     script = iter(responses)
 
     async def sample(*_: Any, **__: Any) -> Any:
-        ids = policy.encode(next(script) + policy.eos_token, add_special_tokens=False)
+        text = next(script)
+        is_cut = text.endswith(CUT)
+        ids = policy.encode(text + policy.eos_token * (not is_cut), add_special_tokens=False)
+        reason = "length" if is_cut else "stop"
         sequence = SimpleNamespace(
-            tokens=ids, logprobs=[0.0] * len(ids), stop_reason="stop", sequence_id=None
+            tokens=ids, logprobs=[0.0] * len(ids), stop_reason=reason, sequence_id=None
         )
         return SimpleNamespace(sequences=[sequence], prompt_cache_hit_tokens=0)
 
