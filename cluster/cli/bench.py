@@ -14,10 +14,13 @@ from cluster.cli.bench_tables import VIEWS
 from cluster.cli.terminal import table_console, text_console
 from cluster.data.files.jsonl import write_json
 from cluster.engine.threads import limit_torch_threads
+from cluster.lab.bench.shapes import SHAPES
 from cluster.lab.bench.workloads import DEFAULT, Workload
 
 HOP_REQUESTS = 40
 """The number of HTTP requests that `bench cluster --hops` times."""
+SHAPE_WORKLOADS: tuple[Workload, ...] = ("grouped", "ungrouped")
+"""The workloads of `bench engine --shape`."""
 
 json_option = click.option(
     "--json",
@@ -64,11 +67,32 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
     "reference that ships with Python.",
 )
 @click.option(
+    "--shape",
+    type=click.Choice(list(SHAPES)),
+    help="Benchmark random weights in the layer shapes of this published model.",
+)
+@click.option(
+    "--layers",
+    type=click.IntRange(min=1),
+    help="Number of layers to keep, for --shape. Default: all.",
+)
+@click.option(
+    "--lora",
+    metavar="RANK",
+    type=click.IntRange(min=1),
+    help="Compare a LoRA adapter of this rank on every projection with its base, for --shape.",
+)
+@click.option(
+    "--responses",
+    type=click.IntRange(min=1),
+    help="Number of conversations per call, for --shape. Each has about 256 tokens. Default: 8.",
+)
+@click.option(
     "--compute",
     type=click.Choice(["auto", "model", "float32"]),
     default="auto",
     help="Dtype in which both reward-cluster and vLLM compute. The value `model` selects the "
-    "dtype of the weights. Requires --model.",
+    "dtype of the weights. Requires --model or --shape.",
 )
 @click.option(
     "--vllm-options",
@@ -76,7 +100,7 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
     multiple=True,
     callback=_parse_json_objects,
     help="Keyword arguments for vllm.LLM, as a JSON object. Repeat the option to compare with the "
-    "fastest of several vLLM configurations. Requires --model and --vllm.",
+    "fastest of several vLLM configurations. Requires --vllm, and --model or --shape.",
 )
 @click.option(
     "--preset",
@@ -120,7 +144,7 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
     help="Workload to run; repeatable. grouped: 8 responses per prompt; ungrouped: unrelated "
     "conversations; streaming: like grouped, with one call per response; long-8k and long-32k: "
     "8 responses to one long prompt (long-32k takes minutes on a CPU). "
-    "Default: grouped, ungrouped and streaming.",
+    "Default: grouped, ungrouped and streaming. --shape has only the first two.",
 )
 @click.option(
     "--only",
@@ -154,6 +178,10 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
 def engine(
     model: str | None,
     texts: Path | None,
+    shape: str | None,
+    layers: int | None,
+    lora: int | None,
+    responses: int | None,
     compute: Any,
     vllm_options: list[dict[str, Any]],
     preset: Any,
@@ -172,15 +200,18 @@ def engine(
     """Compare the engine's throughput with plain Transformers or vLLM on RL-style workloads.
 
     With --model, a real checkpoint scores six workloads of real text; otherwise the weights and
-    tokens are random. --count times nothing: it counts the kernels, FLOPs and bytes of several
-    batches, and reports the shortest time that the GPU's data sheet allows. --heads and --adapters
-    measure only the overhead of those features.
+    tokens are random. --shape compares the engine with vLLM (--vllm), an adapter with its base
+    (--lora), or else the engine's layers with Transformers'. With one thread on a CPU
+    (OMP_NUM_THREADS=1), it measures CPU time. --count times nothing: it counts the kernels, FLOPs
+    and bytes of several batches, and reports the shortest time that the GPU's data sheet allows.
+    --heads and --adapters measure only the overhead of those features.
     """
     from cluster.config import EngineConfig
     from cluster.engine.model.model import resolve_device
     from cluster.lab.bench.checkpoint import bench_checkpoint
     from cluster.lab.bench.count import count_forward
     from cluster.lab.bench.engine import bench_engine
+    from cluster.lab.bench.families import FamilyOptions, bench_family
     from cluster.lab.bench.heads import ROUNDS, bench_heads
 
     if (heads or adapters) and (gpu or vllm or names or only):
@@ -192,12 +223,36 @@ def engine(
             "--model runs a fixed set of workloads and cannot be combined with --preset, --count, "
             "--workload, --only, --heads or --adapters"
         )
-    if (not model and (texts or compute != "auto")) or (vllm_options and not (model and vllm)):
+    if shape and (model or preset or gpu or only or heads or adapters):
         raise click.UsageError(
-            "--texts and --compute require --model; --vllm-options requires --model and --vllm"
+            "--shape cannot be combined with --model, --preset, --count, --only, --heads or "
+            "--adapters"
         )
+    if shape and not set(names) <= set(SHAPE_WORKLOADS):
+        raise click.UsageError("--shape has only the workloads grouped and ungrouped")
+    if not shape and (layers or lora or responses):
+        raise click.UsageError("--layers, --lora and --responses require --shape")
+    if texts and not model:
+        raise click.UsageError("--texts requires --model")
+    if (compute != "auto" or vllm_options) and not (model or shape):
+        raise click.UsageError("--compute and --vllm-options require --model or --shape")
+    if vllm_options and not vllm:
+        raise click.UsageError("--vllm-options requires --vllm")
     resolved = resolve_device(device)
-    if model:
+    if shape:
+        config = EngineConfig(device=device, compute=compute, token_budget=token_budget)
+        options = FamilyOptions(
+            shape=shape,
+            n_layers=layers,
+            lora_rank=lora,
+            n_responses=responses or 8,
+            names=names or SHAPE_WORKLOADS,
+            rounds=rounds or 3,
+            vllm=vllm,
+            vllm_options=vllm_options,
+        )
+        result = bench_family(config, options, _log)
+    elif model:
         config = EngineConfig(
             model=model, device=device, compute=compute, token_budget=token_budget
         )

@@ -94,6 +94,25 @@ def _render_checkpoint(result: Result) -> View:
     )
 
 
+def _render_family(result: Result) -> View:
+    """Yield how each candidate computes, then a table and the speed ratios of each workload."""
+    yield _describe_machine(result)
+    yield "{shape} with {layers} layers and random weights, in {compute_dtype}".format_map(result)
+    for name, about in result["candidates"].items():
+        yield f"{name}: {about}"
+    for name, row in result["workloads"].items():
+        rates = ((label, f"{rate:,.0f}") for label, rate in row["tokens_per_s"].items())
+        title = f"{name}: {row['sequences']} sequences"
+        yield table(title, ["candidate"], [f"tokens per {result['clock']}"], rates)
+        for each in row["comparisons"]:
+            rounds = ", ".join(f"{ratio:.2f}" for ratio in each["ratios"])
+            line = "Throughput ratio, {subject} / {baseline}: {ratio:.2f}".format_map(each)
+            line += f" (rounds: {rounds})"
+            if each["largest_difference"] is not None:
+                line += f"; rewards differ by at most {each['largest_difference']:.2g}"
+            yield line
+
+
 def _render_rules(result: Result) -> View:
     """Yield the report of the benchmark of rule-based rewards, such as math answer checks.
 
@@ -348,6 +367,7 @@ def _render_dialects(result: Result) -> View:
 VIEWS: dict[str, Callable[[Result], View]] = {
     "engine": _render_engine,
     "checkpoint": _render_checkpoint,
+    "family": _render_family,
     "heads": _render_heads,
     "rules": _render_rules,
     "count": _render_count,

@@ -20,12 +20,13 @@ from cluster.cli import main
 from cluster.cli.bench_tables import VIEWS
 from cluster.config import FakeGpuConfig, ReplicaConfig
 from cluster.errors import Overloaded
-from cluster.lab.bench import cluster, dialects, hops, models, posts, training
+from cluster.lab.bench import cluster, dialects, hops, models, posts, shapes, training
 from cluster.lab.bench.load import closed_loop
 from cluster.lab.bench.training_count import count_training
 from cluster.rlhf.config import LoraSettings, TrainConfig
 from cluster.serving.deployment.local_cluster import local_service
 
+SHAPE_ARGUMENTS = "engine --device=cpu --rounds=1 --layers=2 --responses=2"
 ENGINE_ARGUMENTS = "engine --device=cpu --workload=grouped --rounds=1 --box=0.01"
 
 
@@ -35,6 +36,12 @@ def check_figures(report):
         base, other, *_ = report["rows"]
         assert base["tokens_per_s"] == pytest.approx(report["tokens"] / base["seconds"][0])
         assert other["ratio"] == pytest.approx(base["seconds"][0] / other["seconds"][0])
+    elif report["bench"] == "family":
+        for row in report["workloads"].values():
+            [pair] = row["comparisons"]
+            [rate] = row["rounds"][pair["subject"]]
+            [baseline] = row["rounds"][pair["baseline"]]
+            assert pair["ratio"] == pytest.approx(rate / baseline)
     elif report["bench"] == "count":
         for row in report["rows"]:
             assert row["tokens_per_s"] == pytest.approx(row["tokens"] / row["seconds"])
@@ -55,6 +62,11 @@ def bench(tmp_path, monkeypatch):
     small = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2}
     for preset in ("cpu", "small"):
         monkeypatch.setitem(models._SHAPES, preset, models._SHAPES[preset] | small)
+    for name, shape in shapes.SHAPES.items():
+        monkeypatch.setitem(
+            shapes.SHAPES, name, shape | {"hidden_size": 64, "intermediate_size": 128}
+        )
+    monkeypatch.setattr("cluster.lab.bench.checkpoint.COOLDOWN_S", 0)
 
     def run(arguments, status=0):
         result = CliRunner().invoke(
@@ -82,6 +94,11 @@ def bench(tmp_path, monkeypatch):
         ("engine --model=tiny --count=h100", 2, "--model runs a fixed set of workloads"),
         ("engine --model=tiny --vllm-options=eager", 2, "must be a JSON object"),
         (f"engine --model=tiny --texts={__file__}", 2, "HH-RLHF transcripts"),
+        (f"{SHAPE_ARGUMENTS} --shape=qwen3-0.6b --lora=4", 0, "adapter / engine"),
+        ("engine --shape=gemma3-1b --layers=27", 2, "gemma3-1b has 26 layers"),
+        ("engine --shape=gemma3-1b --workload=streaming", 2, "only the workloads grouped and"),
+        ("engine --shape=gemma3-1b --model=tiny", 2, "--shape cannot be combined"),
+        ("engine --lora=16", 2, "require --shape"),
         (f"{ENGINE_ARGUMENTS} --only=nobody", 2, "'nobody'"),
         (f"{ENGINE_ARGUMENTS} --heads", 2, "--heads and --adapters cannot be combined"),
         (f"{ENGINE_ARGUMENTS} --vllm=/no/python", 2, "/no/python: No such file or directory ["),
@@ -89,6 +106,15 @@ def bench(tmp_path, monkeypatch):
 )
 def test_a_benchmark_prints_its_table_or_a_usage_error(bench, arguments, status, expected):
     assert expected in bench(arguments, status)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", shapes.SHAPES)
+def test_each_published_shape_is_packed(bench, tmp_path, shape):
+    output = bench(f"{SHAPE_ARGUMENTS} --shape={shape} --workload=grouped --layers=4")
+    assert "engine / layers: model" in output
+    plans = json.loads((tmp_path / "out").read_text())["candidates"]
+    assert all("prefix sharing" in plan for plan in plans.values())
 
 
 FAKE_VLLM = """
@@ -112,9 +138,10 @@ def test_vllm_runs_as_a_baseline_in_a_separate_interpreter(bench, tmp_path, monk
     output = bench(f"{ENGINE_ARGUMENTS} --only='one by one (' --vllm='{sys.executable}'")
     assert "one by one (the card's pipeline)" in output
     assert "vLLM 0.0, " in output
-    monkeypatch.setattr("cluster.lab.bench.checkpoint.COOLDOWN_S", 0)
     output = bench(f"engine --model=tiny --rounds=1 --vllm='{sys.executable}'")
     assert output.count("invariant / fastest vLLM") == 6
+    output = bench(f"{SHAPE_ARGUMENTS} --shape=qwen3-0.6b --vllm='{sys.executable}'")
+    assert output.count("engine / vLLM") == 2
 
 
 async def test_a_failed_item_counts_as_an_error_and_not_as_throughput():

@@ -19,12 +19,17 @@ STOP_TIMEOUT_S = 30.0
 
 
 class VllmProcess:
-    """The client of a vLLM subprocess that scores token ids with prefix caching enabled."""
+    """The client of a vLLM subprocess that scores token ids with prefix caching enabled.
+
+    Attributes:
+        cpu_s: The CPU seconds that the subprocess had used at its last response.
+    """
 
     def __init__(self, process: subprocess.Popen[str], log: IO[str], python: str) -> None:
         self._process = process
         self._log = log
         self._python = python
+        self.cpu_s = 0.0
         self.version: str = self._receive()["version"]
 
     def score(self, encodings: Sequence[Encoding]) -> list[float]:
@@ -38,14 +43,18 @@ class VllmProcess:
         assert self._process.stdin
         with suppress(BrokenPipeError):  # `_receive` reports why the process ended.
             print(json.dumps(request), file=self._process.stdin, flush=True)
-        return self._receive()
+        response = self._receive()
+        self.cpu_s = response["cpu_s"]
+        return response
 
     def _receive(self) -> Any:
         assert self._process.stdout
         if line := self._process.stdout.readline():
             return json.loads(line)
         self._log.seek(0)
-        last_line = (self._log.read().strip() or "no error output").splitlines()[-1]
+        lines = (self._log.read().strip() or "no error output").splitlines()
+        # Pydantic ends its errors with a link.
+        last_line = [line for line in lines if "errors.pydantic.dev" not in line][-1].strip()
         raise ConfigError(
             f"the vLLM process started by --vllm {self._python} exited: {last_line}; check that "
             "vLLM is installed for that interpreter and can load the model"

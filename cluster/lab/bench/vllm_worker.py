@@ -2,7 +2,8 @@
 
 `vllm_process.py` runs this file as a script, so it imports nothing from this project. Each line on
 stdin is JSON: a list of id lists, or "reset" to clear the prefix cache. The first line on stdout is
-{"version": ...}, and each request then gets one line, {"rewards": [...]}.
+{"version": ...}, and each request then gets one line, {"rewards": [...], "cpu_s": ...}, with
+the CPU seconds that this process has used so far.
 """
 
 from __future__ import annotations
@@ -10,7 +11,12 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
+
+QWEN35 = "Qwen3_5ForCausalLM"
 
 
 def main(checkpoint: str, options: dict[str, Any]) -> None:
@@ -28,6 +34,8 @@ def main(checkpoint: str, options: dict[str, Any]) -> None:
         PoolingParams,
     )
 
+    if QWEN35 in json.dumps(options) and find_spec("torchvision") is None:
+        _register_qwen35_without_torchvision(vllm.ModelRegistry)
     defaults = {"runner": "pooling", "convert": "classify", "enable_prefix_caching": True}
     llm: Any = vllm.LLM(checkpoint, **(defaults | options))
     params = PoolingParams(task="classify", use_activation=False)
@@ -40,7 +48,20 @@ def main(checkpoint: str, options: dict[str, Any]) -> None:
         else:
             prompts = [vllm.TokensPrompt(prompt_token_ids=ids) for ids in request]
             outputs = llm.classify(prompts, pooling_params=params, use_tqdm=False)
-        print(json.dumps({"rewards": [float(o.outputs.probs[0]) for o in outputs]}), file=responses)
+        rewards = [float(output.outputs.probs[0]) for output in outputs]
+        print(json.dumps({"rewards": rewards, "cpu_s": time.process_time()}), file=responses)
+
+
+def _register_qwen35_without_torchvision(registry: Any) -> None:
+    """Import vLLM's Qwen3.5 with PIL's image processor, which a text model never calls.
+
+    Registering the class keeps vLLM from importing it again in a subprocess.
+    """
+    package = "transformers.models.qwen2_vl"
+    with_pil = import_module(f"{package}.image_processing_pil_qwen2_vl")
+    sys.modules[f"{package}.image_processing_qwen2_vl"] = with_pil
+    models = import_module("vllm.model_executor.models.qwen3_5")
+    registry.register_model(QWEN35, getattr(models, QWEN35))
 
 
 if __name__ == "__main__":
