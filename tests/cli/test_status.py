@@ -25,6 +25,7 @@ from cluster.types import PromptCacheStats
 
 MODEL = model_info(model="some/model", revision="abc123")
 SLOWER = replace(MODEL, execution_plan="eager", fallbacks=("no compiler",))
+ADAPTED = replace(MODEL, adapters={"kind": "def456"}, adapter_plans={"kind": "fused"})
 REPLICAS = status.Deployment("Replica", "HEALTHY", {"RUNNING": 2, "STARTING": 1})
 UNRESPONSIVE = status.Deployment("Batcher", "HEALTHY", {"RUNNING": 1}, silent=1)
 
@@ -116,6 +117,7 @@ def test_status_shows_the_service_and_fails_unless_all_parts_respond(
         (SCALED, ["[ppo] 620 s 310 s 20 s 240 s 5,000 400", "all unnamed jobs - - 0 s"]),
         (snapshot(11.0, 4), [" 0 tokens/s", "per batch 0", "saved 0.0%"]),
         (replace(NOW, models=(SLOWER,)), ["execution plan: eager", "fallback: no compiler"]),
+        (replace(NOW, models=(ADAPTED,)), ["execution plan of adapter kind: fused"]),
         (replace(NOW, deployments=(UNRESPONSIVE,)), ["1 running (1 unresponsive)"]),
     ],
 )

@@ -170,11 +170,13 @@ def test_adapters_do_not_change_the_footprint(random_checkpoint, tmp_path):
 
 @pytest.fixture(scope="module")
 def long_context(tmp_path_factory):
-    """A model whose longest chat needs far more in an adapter's layers, and such an adapter."""
+    """A model whose longest chat needs far more in Transformers' layers, and their adapter."""
     folder = tmp_path_factory.mktemp("long")
     shapes = {"num_hidden_layers": 2, "hidden_size": 256, "head_dim": 16}
     model = save_sparse_checkpoint(folder / "base", **shapes)
-    adapter = save_adapter(folder / "kind", model, target_modules=["q_proj", "up_proj"])
+    adapter = save_adapter(
+        folder / "kind", model, target_modules=["q_proj", "up_proj"], lora_bias=True
+    )
     return {"model": model, "adapters": {"kind": str(adapter)}}
 
 

@@ -105,6 +105,7 @@ def test_an_adapter_is_added_to_a_running_engine(random_checkpoint, tmp_path):
     base = rewards(engine, CHATS)
     engine = engine.with_adapters(replace(engine.config, adapters={"a": adapter}))
     adapted = rewards(engine, [replace(chat, adapter="a") for chat in CHATS])
+    assert engine.info.adapter_plans["a"].startswith("fused triton layers")
     assert adapted == expected(random_checkpoint, adapter)
     assert rewards(engine, CHATS) == base
 

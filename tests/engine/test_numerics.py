@@ -223,6 +223,16 @@ def test_bucket_sizes_that_round_differently_are_dropped(
     assert any(line.name.startswith("cluster.") for line in caplog.records) == bool(warning)
 
 
+@pytest.mark.parametrize(("n_threads", "advice"), [(1, "numerics: fast"), (3, "OMP_NUM_THREADS")])
+def test_other_threads_are_advised_only_if_they_are_no_power_of_two(
+    smallest_checkpoint, monkeypatch, n_threads, advice
+):
+    torch.set_num_threads(n_threads)
+    monkeypatch.setattr(probing.RowProbe, "matches_anchor", lambda *_: False)
+    engine = load_engine(smallest_checkpoint, dtype="float32", layers="model")
+    assert advice in engine.info.fallbacks[-1]
+
+
 def max_chats_per_forward(engine):
     with forwards(engine) as batches:
         rewards(engine, group(3, prompt=150))

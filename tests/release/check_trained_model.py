@@ -2,13 +2,15 @@
 
 import gzip
 import json
+import os
 import shutil
 from pathlib import Path
 
 import pytest
 import ray
 from huggingface_hub import hf_hub_download
-from support.checkpoints import edit_config
+from support.checkpoints import edit_config, save_adapter
+from support.serve_command import run
 from support.serving import SHIPPED
 from support.trained import as_trained, configure, list_warnings
 from trainers.reward_models import toys, train_trl
@@ -99,6 +101,43 @@ def test_serve_run_gives_the_rewards_of_trl(tmp_path, hub_model):
     alone = {"model": folders["default"]}
     check_service(tmp_path / "alone", alone, chats, {"": rewards["default"]})
     check_service(tmp_path / "shared", {"model": str(base), "adapters": folders}, chats, rewards)
+
+
+def test_serve_run_fuses_two_adapters_and_gives_groups_the_same_bits(tmp_path, hub_model):
+    base = save_like_llama3(hub_model("HuggingFaceTB/SmolLM2-135M-Instruct"), tmp_path / "base")
+    folders = {name: str(tmp_path / name) for name in ("trained", "random")}
+    trained = train_trl.train(folders["trained"], base, learning_rate=1e-3)
+    options = {"target_modules": "all-linear", "use_rslora": True, "lora_alpha": 1}
+    save_adapter(folders["random"], base, task_type="SEQ_CLS", **options)
+    responses = [chosen for _, chosen, _ in toys.ROWS]
+    groups = [[toys.make_chat(5 * row[0], each) for each in responses] for row in toys.ROWS]
+    chats = [chat for group in groups for chat in group]
+    reference = OfflineScorer.load(configure(base, adapters=folders, numerics="reference"))
+    changes = {
+        "Replica.user_config": {"model": str(base), "adapters": folders},
+        "args.scheduler.dedupe_s": 0,  # A repeated chat is computed again.
+    }
+
+    with serving(tmp_path, changes, nodes=[{"num-cpus": 4}], base=SHIPPED) as service:
+        client = connect()
+
+        def score(adapter, calls):
+            futures = [client.score.remote(call, adapter=adapter) for call in calls]
+            return [reward for scores in ray.get(futures) for reward in rewards_of(scores)]
+
+        for name in folders:
+            together = score(name, groups)
+            from_cache = score(name, groups)
+            alone = [score(name, [[chat]])[0] for chat in chats]
+            assert together == from_cache == alone
+            assert together == as_trained(rewards_of(reference.score(chats, adapter=name)))
+        assert score("trained", [toys.CHATS]) == as_trained(trained)
+        status = run(["status", "--once", "--all", "--url", service.url], os.environ).stdout
+
+    print(status)
+    for name in folders:
+        assert f"execution plan of adapter {name}: fused native layers" in status
+    assert "prefix cache hits 0 " not in " ".join(status.split())
 
 
 def test_a_service_gives_an_adapter_the_eos_that_its_base_skips(tmp_path):

@@ -143,7 +143,7 @@ def test_another_feature_keeps_transformers_layers_and_says_so(tmp_path, base, f
     assert rewards(engine, CHATS) == pytest.approx(peft_rewards(base, other), abs=1e-4)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_shared_base_reports_the_plan_and_fallbacks_of_each_adapter(tmp_path, base, adapter):
     other = save(tmp_path, base, lora_bias=True)
     engine = load_engine(base, adapters={"plain": adapter, "other": other}, **FLOAT32)
@@ -184,7 +184,7 @@ def test_changing_adapters_moves_no_weight_and_changes_no_other_reward(
         assert rewards(engine, watched) == before
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_adapter_does_not_merge_a_base_that_is_not_fused(base, adapter, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(self_checks, "are_fused_layers_accurate", lambda *_: False)
@@ -197,7 +197,7 @@ def test_an_adapter_does_not_merge_a_base_that_is_not_fused(base, adapter, monke
     assert "base model does not use the fused layers" in engine.info.fallbacks[-1]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_self_check_finds_an_update_that_is_off_by_a_percent(base, adapter, monkeypatch):
     accumulate = lora.LoraUp.accumulate
     monkeypatch.setattr(lora.LoraUp, "accumulate", lambda up, x, y: accumulate(up, 1.01 * x, y))
@@ -222,7 +222,7 @@ def test_pefts_layers_run_if_only_they_are_batch_invariant(adapter, monkeypatch)
     assert rewards(engine, CHATS) == alone(engine, CHATS)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_size_is_not_used_if_an_adapters_matmul_rounds_differently_at_it(adapter, monkeypatch):
     odd_size = 256
 
@@ -239,7 +239,7 @@ def test_a_size_is_not_used_if_an_adapters_matmul_rounds_differently_at_it(adapt
     assert odd_size not in engine.model.row_sizes
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_a_long_chat_runs_in_pieces_with_the_same_bits(adapter, monkeypatch):
     engine = load_engine(adapter, dtype="float32", prompt_cache_mib=0)
     chat = unrelated(250)
