@@ -242,6 +242,25 @@ Conversation = Chat | tuple[Chat | str, str] | str | Sequence[int] | TokenIds | 
 
 
 @dataclass(frozen=True, slots=True)
+class ImageFile(Stored):
+    """An image of an encoded conversation.
+
+    Attributes:
+        digest: The SHA-256 of `file`.
+        file: A PNG, JPEG or WebP file.
+        token_id: The id with which the model's processor writes each of the image's tokens.
+        n_tokens: The number of those tokens.
+        grid: Their rows and columns, if the model's positions have these axes.
+    """
+
+    digest: bytes
+    file: bytes = field(repr=False, compare=False)
+    token_id: int
+    n_tokens: int
+    grid: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Encoding(Stored):
     """A tokenized conversation, as the engine scores it.
 
@@ -261,6 +280,8 @@ class Encoding(Stored):
         adapter: Name of the LoRA adapter to score with, or "" for the base model.
         n_padding: Number of final pad tokens that were removed. An adapter with another pad token
             may need one of them.
+        images: The images that the model sees, in order. The tokens of each have a negative id,
+            which comes from its digest. Only the full digest tells two images apart reliably.
     """
 
     input_ids: TokenIds
@@ -271,10 +292,18 @@ class Encoding(Stored):
     retemplated: str = ""
     adapter: str = ""
     n_padding: int = 0
+    images: tuple[ImageFile, ...] = ()
 
     @property
     def n_tokens(self) -> int:
         return len(self.input_ids)
+
+    @property
+    def vocabulary_ids(self) -> TokenIds:
+        """`input_ids` as the model's processor gives them, without negative ids."""
+        if not self.images:
+            return self.input_ids
+        return np.where(self.input_ids < 0, self.images[0].token_id, self.input_ids)
 
 
 @dataclass(frozen=True, slots=True)
@@ -494,6 +523,8 @@ class EncodedBatch(Stored):
         adapters: The adapter of each sequence. Empty if no sequence names one.
         n_padding: The `Encoding.n_padding` of each sequence. Empty if no sequence names an
             adapter or has ids from the caller.
+        images: The images of each sequence. Empty if none has any. Equal images are one object,
+            which is pickled once.
     """
 
     input_ids_T: TokenIds
@@ -505,6 +536,7 @@ class EncodedBatch(Stored):
     fingerprint_N: npt.NDArray[np.int32]
     adapters: tuple[str, ...] = ()
     n_padding: tuple[int, ...] = ()
+    images: tuple[tuple[ImageFile, ...], ...] = ()
 
     @classmethod
     def from_encodings(cls, encodings: Sequence[Encoding]) -> EncodedBatch:
@@ -527,6 +559,7 @@ class EncodedBatch(Stored):
             np.array([fingerprint_index[e.fingerprint] for e in encodings], np.int32),
             tuple(e.adapter for e in encodings) if has_adapters else (),
             tuple(e.n_padding for e in encodings) if has_adapters or has_callers_ids else (),
+            _share_images(encodings) if any(e.images for e in encodings) else (),
         )
 
     def encodings(self) -> list[Encoding]:
@@ -542,8 +575,9 @@ class EncodedBatch(Stored):
                 self.fingerprints[f],
                 adapter=adapter,
                 n_padding=n_padding,
+                images=images,
             )
-            for start, end, prompt_len, n_bos, truncated, f, adapter, n_padding in zip(
+            for start, end, prompt_len, n_bos, truncated, f, adapter, n_padding, images in zip(
                 bounds[:-1],
                 bounds[1:],
                 self.prompt_lens_N.tolist(),
@@ -552,12 +586,18 @@ class EncodedBatch(Stored):
                 self.fingerprint_N.tolist(),
                 self.adapters or [""] * len(self),
                 self.n_padding or [unreported] * len(self),
+                self.images or [()] * len(self),
                 strict=True,
             )
         ]
 
     def __len__(self) -> int:
         return len(self.prompt_lens_N)
+
+
+def _share_images(encodings: Sequence[Encoding]) -> tuple[tuple[ImageFile, ...], ...]:
+    known: dict[ImageFile, ImageFile] = {}
+    return tuple(tuple(known.setdefault(each, each) for each in e.images) for e in encodings)
 
 
 def get_scoring_version(revision: str, general: int = SCORING_VERSION) -> int:

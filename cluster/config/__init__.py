@@ -169,6 +169,12 @@ class EngineConfig(Stored):
     """Rate only the final answer: remove the reasoning, such as a `<think>` block, from each
     assistant turn. A response that ends in its reasoning fails, so `if_failed` applies. Rules and
     functions still get the reasoning, and token ids are scored as they are."""
+    images: bool = False
+    """Show the model a sample's images. It must be Qwen2-VL, Qwen2.5-VL, Qwen3-VL, Qwen3.5 or
+    SmolVLM. In `rewards`, also set `media: send` for each entry that is to see them."""
+    image_processor: Mapping[Text, Any] = field(default_factory=dict, hash=False)
+    """Settings that replace those of the checkpoint's image processor, such as
+    `{max_pixels: 1003520}` for Qwen or `{do_image_splitting: false}` for SmolVLM."""
 
 
 def find_conflicts(config: EngineConfig) -> Iterator[str]:
@@ -179,6 +185,12 @@ def find_conflicts(config: EngineConfig) -> Iterator[str]:
         yield "label and activation cannot be combined with head or adapters: remove one of them"
     if config.answer_only and config.retemplate == "never":
         yield "answer_only needs messages, which `retemplate: never` does not read: remove one"
+    if config.image_processor and not config.images:
+        yield "image_processor has no effect without images: set images to true, or remove it"
+    if config.images and config.tensor_parallel > 1:
+        yield "images cannot be combined with tensor_parallel: serve the model on one GPU"
+    if config.images and config.layers == "compiled":
+        yield "images cannot be combined with `layers: compiled`: set layers to auto"
     unsupported_by_both = [
         (
             "numerics: reference",
