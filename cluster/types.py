@@ -241,7 +241,7 @@ Conversation = Chat | tuple[Chat | str, str] | str | Sequence[int] | TokenIds | 
 """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class ImageFile(Stored):
     """An image of an encoded conversation.
 

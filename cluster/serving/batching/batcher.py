@@ -30,6 +30,7 @@ from cluster.serving.batching.affinity import PrefixAffinity
 from cluster.serving.batching.autoscaling_metrics import AutoscalingMonitor
 from cluster.serving.batching.dispatcher import Dispatcher
 from cluster.serving.batching.fault_monitor import FaultMonitor
+from cluster.serving.batching.image_store import ImageStore
 from cluster.serving.batching.job_calls import JobCalls
 from cluster.serving.batching.load_tracker import LoadTracker, QueueState, make_autoscaling_stats
 from cluster.serving.batching.placement import Placement
@@ -90,6 +91,7 @@ class Batcher(StatisticsHost):
             config.scheduler, config.engine.token_budget, share_prompts
         )
         self._table = RequestTable(config.scheduler.dedupe_s, self._scheduler)
+        self._images = ImageStore()
         self._jobs = JobCalls()
         self._usage = UsageLog(config.engine.tensor_parallel)
         self._load_tracker = LoadTracker(self._metrics, config.engine.token_budget, share_prompts)
@@ -152,14 +154,17 @@ class Batcher(StatisticsHost):
                 pass
         return self._make_result(call.get_all_results())
 
-    async def score_bytes(self, request: bytes) -> bytes:
+    async def score_bytes(self, request: bytes | bytearray) -> bytes:
         """Run `score_batch` with pickled arguments, and return the pickled result.
 
-        The patience follows the pickle as text, where earlier releases ignore it.
+        The patience follows the pickle as text, where earlier releases ignore it. A `bytearray`
+        is emptied, because Serve would hold it until the call returns.
         """
-        stream = io.BytesIO(request)
-        arguments = pickle.load(stream)
-        patience_text = stream.read()
+        with io.BytesIO(request) as stream:
+            arguments = pickle.load(stream)
+            patience_text = stream.read()
+        if isinstance(request, bytearray):
+            request.clear()
         patience: dict[str, Any] = {}
         if patience_text:
             patience["patience_s"] = float(patience_text)
@@ -396,6 +401,7 @@ class Batcher(StatisticsHost):
         """Register a call and queue its new sequences. If this raises, nothing is queued."""
         check_call_options(priority)
         self._drop_unconfirmed_results()
+        self._images.deduplicate(batch)
         now = time.monotonic()
         call = PendingCall(len(batch), decode_deadline(deadline), now, self._explain_timeout)
         tokens_per_s = self._load_tracker.estimate_drain_rate(

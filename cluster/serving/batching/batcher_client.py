@@ -223,7 +223,9 @@ class BatcherClient:
         request = (batch, options.priority, encode_deadline(deadline), wait, *job)
         only = {ONLY: batcher_id} if batcher_id else {}
         if not stream:
-            sent = to_bytes(request) + str(patience_s or "").encode()
+            sent: bytes | bytearray = to_bytes(request) + str(patience_s or "").encode()
+            if batch.images:
+                sent = bytearray(sent)  # The batcher can free this, and keep one copy per image.
             response = await await_by_deadline(_score_batch(batcher, sent, **only), deadline)
             result: BatchResult = from_bytes(response)
             self._note(result)
@@ -299,7 +301,9 @@ class BatcherClient:
             timer.cancel()
 
 
-async def _score_batch(batcher: DeploymentHandle[Any], request: bytes, **only: str) -> Any:
+async def _score_batch(
+    batcher: DeploymentHandle[Any], request: bytes | bytearray, **only: str
+) -> Any:
     return await await_response(batcher.score_bytes.remote(request, **only))
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from cluster.errors import InvalidInput
 from cluster.serving.autoscaling import reports
 from cluster.serving.batching.prefixes import count_unique_tokens
 from cluster.serving.batching.request_table import PendingCall, QueuedSequence
@@ -82,7 +83,9 @@ class LoadTracker:
         forward_s = result.wall_s
         scored = [i for i in range(len(result)) if i not in result.errors]
         now = time.monotonic()
-        if not result.lacks_memory:  # Such a batch fails far faster than any is scored.
+        is_rejected = all(isinstance(each, InvalidInput) for each in result.errors.values())
+        fails_fast = result.lacks_memory or (is_rejected and not scored)
+        if not fails_fast:  # It would make every real batch look overdue.
             self.drain_rate.add(unique, forward_s)
             self._submitted_rate.add(sum(each.encoding.n_tokens for each in sequences), forward_s)
             self.compute_rate.add(result.computed_tokens or unique, forward_s)

@@ -302,11 +302,14 @@ def _adjust_queue_time(call: PendingCall, result: SequenceResult, now: float) ->
 def compute_sequence_key(encoding: Encoding) -> SequenceKey:
     """Return the hash by which the batcher recognizes duplicate sequences.
 
-    It covers the token ids, the prompt length and the adapter. It also covers a fingerprint of the
-    tokenizer and its settings, because a replica rejects ids from a different tokenizer.
+    It covers the token ids, the prompt length, the adapter and the full digest of each image. It
+    also covers a fingerprint of the tokenizer and its settings, because a replica rejects ids from
+    a different tokenizer.
     """
     digest = hashlib.blake2b(encoding.input_ids.tobytes(), digest_size=16)
     digest.update(encoding.prompt_len.to_bytes(4, "little"))
+    for image in encoding.images:  # Two images can have the same negative id.
+        digest.update(image.digest)
     if encoding.adapter:  # It may read a pad token that the base model's encoder has removed.
         digest.update(encoding.n_padding.to_bytes(4, "little", signed=True))
     digest.update(f"{encoding.fingerprint}\0{encoding.adapter}".encode(errors="surrogatepass"))

@@ -10,6 +10,7 @@ invariants is a property test:
 - The responses to a long prompt leave together, and may add `GROUP_BUDGETS - 1` further budgets.
   The engine divides such a batch into forward passes.
 - A batch holds requests for one adapter.
+- A batch's distinct images take at most `MAX_BATCH_IMAGE_BYTES`, or are those of its first request.
 - The first request in the queue is in the next batch, unless `placement` names another. Long
   prompts aside, at least half of the budget is filled in queue order; the rest may go to later
   requests that share a prefix with the batch or with the replica's prefix cache. A request that
@@ -17,6 +18,8 @@ invariants is a property test:
 - An empty queue admits any call. Only calls without `wait=True` count towards `max_queued_tokens`.
   Beyond it, the queue admits only calls that pass `wait=True` or whose priority puts them first.
   All calls count towards the hard limit, which is `WAITING_LIMIT_FACTOR` times as high.
+- The bytes of the distinct images in the queue have two such limits of their own. A queue without
+  images admits those of any call.
 
 A request gains one priority level per `ageing_s` of waiting, so the queue is sorted by arrival time
 minus `priority * ageing_s`. All requests age alike, so a plain heap keeps their order.
@@ -26,7 +29,7 @@ from __future__ import annotations
 
 import heapq
 import sys
-from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count, filterfalse
 from typing import Generic, Protocol, TypeVar
@@ -60,6 +63,12 @@ WAITING_LIMIT_FACTOR = 64
 A call may exceed `max_queued_tokens` up to this limit if it passes `wait=True`, or if its priority
 puts it first in the queue. By default, the limit amounts to 1 GB of token ids.
 """
+IMAGE_BYTES_PER_TOKEN = 64
+IMAGE_WAITING_LIMIT_FACTOR = 4
+"""The limit on queued images is `IMAGE_BYTES_PER_TOKEN` times `max_queued_tokens`, and their hard
+limit is this many times as high. By default, these are 256 MB and 1 GB."""
+MAX_BATCH_IMAGE_BYTES = 32 * 2**20
+"""Tokens do not bound a batch's size, because a file of several megabytes may have only four."""
 MAX_SKIPPED = 16
 """A batch is closed after skipping this many requests that do not fit. On long-tailed lengths (mean
 1.5k tokens, budget 16k), batches are then 99% full, against 92% without skipping."""
@@ -86,6 +95,7 @@ class Entry(Generic[R]):
             queue to join a batch with the same prefix.
         prompt: The hash of its prompt, if that is long.
         can_wait: Whether its call passed `wait=True`.
+        images: The size of each of its images in bytes, by digest, or None without images.
     """
 
     request: R
@@ -97,6 +107,7 @@ class Entry(Generic[R]):
     prompt: PrefixKey | None = None
     waiting: bool = True
     can_wait: bool = False
+    images: dict[bytes, int] | None = None
 
     @property
     def adapter(self) -> str:
@@ -138,6 +149,32 @@ class _TokenCount(Generic[R]):
         self.total -= entry.count_new_tokens(counts)
 
 
+class _ImageBytes(Generic[R]):
+    """The bytes of the images of some requests, with each image counted once."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._counts: dict[bytes, int] = {}
+
+    def count_new(self, entries: Sequence[Entry[R]]) -> int:
+        """Return the bytes that `entries` would add."""
+        sizes = {key: n for entry in entries if entry.images for key, n in entry.images.items()}
+        return sum(n for digest, n in sizes.items() if digest not in self._counts)
+
+    def add(self, images: Mapping[bytes, int]) -> None:
+        for digest, n_bytes in images.items():
+            if digest not in self._counts:
+                self.total += n_bytes
+            self._counts[digest] = self._counts.get(digest, 0) + 1
+
+    def remove(self, images: Mapping[bytes, int]) -> None:
+        for digest, n_bytes in images.items():
+            self._counts[digest] -= 1
+            if not self._counts[digest]:
+                del self._counts[digest]
+                self.total -= n_bytes
+
+
 @dataclass(eq=False, slots=True)
 class _FormingBatch(Generic[R]):
     """A batch that is being filled.
@@ -159,9 +196,14 @@ class _FormingBatch(Generic[R]):
     n_tokens: int = 0
     requests: list[R] = field(default_factory=list)
     blocks: set[PrefixKey] = field(default_factory=set)
+    image_bytes: _ImageBytes[R] = field(default_factory=_ImageBytes)
+
+    def has_room_for_images(self, entry: Entry[R]) -> bool:
+        added = self.image_bytes.count_new([entry]) if entry.images else 0
+        return not added or self.image_bytes.total + added <= MAX_BATCH_IMAGE_BYTES
 
     def accepts(self, entry: Entry[R], cost: int) -> bool:
-        if cost > self.capacity:
+        if cost > self.capacity or not self.has_room_for_images(entry):
             return False
         shares_most = 2 * cost < entry.request.encoding.n_tokens
         return shares_most or not self.oversized
@@ -174,6 +216,8 @@ class _FormingBatch(Generic[R]):
             self.capacity -= cost
         self.blocks.update(entry.blocks)
         self.requests.append(entry.request)
+        if entry.images:
+            self.image_bytes.add(entry.images)
 
 
 class Scheduler(Generic[R]):
@@ -193,6 +237,8 @@ class Scheduler(Generic[R]):
         self._entries: dict[int, Entry[R]] = {}
         self._tokens: _TokenCount[R] = _TokenCount()
         self._plain_tokens: _TokenCount[R] = _TokenCount()  # of the calls that cannot wait
+        self._image_bytes: _ImageBytes[R] = _ImageBytes()
+        self._plain_image_bytes: _ImageBytes[R] = _ImageBytes()
         self._groups: dict[PrefixKey, dict[int, Entry[R]]] = {}
         self._queues: dict[str, list[HeapItem[R]]] = {}  # by adapter
         self._deadlines: list[HeapItem[R]] = []
@@ -232,6 +278,8 @@ class Scheduler(Generic[R]):
         if self._entries:
             is_limited = not wait and not self._would_be_first(requests, entered)
             self._require_room(entries, is_limited, tokens_per_s)
+            if self._image_bytes.total:
+                self._require_room_for_images(entries, is_limited, tokens_per_s)
         for entry in entries:
             entry.can_wait = wait
             self._insert(entry, entered)
@@ -334,7 +382,8 @@ class Scheduler(Generic[R]):
             cost = entry.count_new_tokens(batch.blocks)
             extended = batch.capacity + self.max_group_tokens - self._budget
             fits = batch.accepts(entry, cost) or cost <= min(extended, batch.share - batch.n_tokens)
-            if not fits or entry.request.priority < batch.requests[0].priority:
+            is_outranked = entry.request.priority < batch.requests[0].priority
+            if not fits or is_outranked or not batch.has_room_for_images(entry):
                 return
             self._remove(entry)
             batch.add(entry, cost)
@@ -362,23 +411,39 @@ class Scheduler(Generic[R]):
     ) -> None:
         """Raise Overloaded beyond the hard limit, or if `is_limited`, `max_queued_tokens`."""
         added = self._tokens.count_new(entries)
-        if not added:
-            return
-        limit = WAITING_LIMIT_FACTOR * self._config.max_queued_tokens
-        excess = self.queued_tokens + added - limit
-        if is_limited:
-            plain_limit = self._config.max_queued_tokens
-            needed = min(added, max(1, plain_limit // 4))
-            if self.queued_tokens + needed <= plain_limit:
-                return
-            if self._plain_tokens.total + needed > plain_limit:
-                limit = plain_limit
-                excess = self.queued_tokens + needed - plain_limit
+        limit, excess = _find_excess(
+            added,
+            total=self.queued_tokens,
+            plain_total=self._plain_tokens.total if is_limited else None,
+            plain_limit=self._config.max_queued_tokens,
+            waiting_factor=WAITING_LIMIT_FACTOR,
+        )
         if excess > 0:
-            wait_s = min(MAX_RETRY_AFTER_S, excess / tokens_per_s if tokens_per_s > 0 else 1.0)
+            wait_s = _estimate_wait_s(excess, tokens_per_s)
             raise Overloaded(
                 f"{self.queued_tokens} tokens are queued, and {added} more would exceed the "
                 f"queue's limit of {limit}; retry in {wait_s:.1f} s, or send fewer tokens at once",
+                retry_after_s=wait_s,
+            )
+
+    def _require_room_for_images(
+        self, entries: Sequence[Entry[R]], is_limited: bool, tokens_per_s: float
+    ) -> None:
+        """Raise Overloaded like `_require_room`, but for the bytes of images."""
+        queued = self._image_bytes.total
+        added = self._image_bytes.count_new(entries)
+        limit, excess = _find_excess(
+            added,
+            total=queued,
+            plain_total=self._plain_image_bytes.total if is_limited else None,
+            plain_limit=IMAGE_BYTES_PER_TOKEN * self._config.max_queued_tokens,
+            waiting_factor=IMAGE_WAITING_LIMIT_FACTOR,
+        )
+        if excess > 0:
+            wait_s = _estimate_wait_s(excess * self.queued_tokens / queued, tokens_per_s)
+            raise Overloaded(
+                f"{queued} bytes of images are queued, and {added} more would exceed the queue's "
+                f"limit of {limit}; retry in {wait_s:.1f} s, or send fewer images at once",
                 retry_after_s=wait_s,
             )
 
@@ -393,8 +458,11 @@ class Scheduler(Generic[R]):
     def _build_entry(self, request: R) -> Entry[R]:
         encoding = request.encoding
         serial = next(self._serial)
+        images = None
+        if encoding.images:
+            images = {image.digest: len(image.file) for image in encoding.images}
         if not self._share_prefixes:
-            return Entry(request, serial, encoding.n_tokens)
+            return Entry(request, serial, encoding.n_tokens, images=images)
         blocks = find_shareable_blocks(encoding)
         lengths = compute_anchors(encoding)
         needed = min(
@@ -405,7 +473,9 @@ class Scheduler(Generic[R]):
         prompt = None
         if has_long_prompt(encoding, self._budget):
             prompt = next(key for key, length in lengths.items() if length == encoding.prompt_len)
-        return Entry(request, serial, own_tokens, blocks, list(lengths), groups, prompt)
+        return Entry(
+            request, serial, own_tokens, blocks, list(lengths), groups, prompt, images=images
+        )
 
     def _insert(self, entry: Entry[R], entered: float) -> None:
         request = entry.request
@@ -414,6 +484,10 @@ class Scheduler(Generic[R]):
         self._tokens.add(entry)
         if not entry.can_wait:
             self._plain_tokens.add(entry)
+        if entry.images:
+            self._image_bytes.add(entry.images)
+            if not entry.can_wait:
+                self._plain_image_bytes.add(entry.images)
         for key in entry.groups:
             self._groups.setdefault(key, {})[serial] = entry
         place = self._compute_place(request.priority, entered)
@@ -427,6 +501,10 @@ class Scheduler(Generic[R]):
         self._tokens.remove(entry)
         if not entry.can_wait:
             self._plain_tokens.remove(entry)
+        if entry.images:
+            self._image_bytes.remove(entry.images)
+            if not entry.can_wait:
+                self._plain_image_bytes.remove(entry.images)
         for key in entry.groups:
             del self._groups[key][entry.serial]
             if not self._groups[key]:
@@ -454,3 +532,30 @@ class Scheduler(Generic[R]):
             else:
                 self._queues.pop(name, None)
         return min(fronts, default=None)
+
+
+def _find_excess(
+    added: int, *, total: int, plain_total: int | None, plain_limit: int, waiting_factor: int
+) -> tuple[int, int]:
+    """Return the limit for a call's tokens or bytes, and the excess, which is positive if any.
+
+    Args:
+        added: What the call would add to the queue.
+        total: What is queued.
+        plain_total: The part of `total` from calls that cannot wait, or None if only the hard limit
+            applies to this call.
+        plain_limit: The limit for those calls.
+        waiting_factor: The hard limit, as a multiple of `plain_limit`.
+    """
+    if not added:
+        return plain_limit, 0
+    if plain_total is not None:
+        needed = min(added, max(1, plain_limit // 4))
+        if total + needed <= plain_limit or plain_total + needed > plain_limit:
+            return plain_limit, total + needed - plain_limit
+    hard_limit = waiting_factor * plain_limit
+    return hard_limit, total + added - hard_limit
+
+
+def _estimate_wait_s(n_tokens: float, tokens_per_s: float) -> float:
+    return min(MAX_RETRY_AFTER_S, n_tokens / tokens_per_s if tokens_per_s > 0 else 1.0)

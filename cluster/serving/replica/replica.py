@@ -423,6 +423,8 @@ class Watchdog:
 def _score(loaded: LoadedWeights, batch: EncodedBatch) -> list[Score | RewardError]:
     """Score the items that are valid for this model, and return errors for the others."""
     errors = validate_batch(batch, loaded.backend.info)
+    if batch.images or loaded.engine.images:
+        errors = _validate_images(batch, loaded.engine) | errors
     accepted = {i: e for i, e in enumerate(batch.encodings()) if i not in errors}
     scored = loaded.backend.score(list(accepted.values())) if accepted else []
     results: dict[int, Score | RewardError] = {**errors, **dict(zip(accepted, scored, strict=True))}
@@ -473,6 +475,29 @@ def validate_batch(batch: EncodedBatch, info: ModelInfo) -> dict[int, RewardErro
         error = _validate_caller_ids(encoding, info)
         if error is not None:
             errors[i] = error.at(i)
+    return errors
+
+
+def _validate_images(batch: EncodedBatch, engine: EngineConfig) -> dict[int, RewardError]:
+    """Return an error for each item that would be scored without its images, by index.
+
+    This does not rely on fingerprints, which not every backend has.
+    """
+    errors: dict[int, RewardError] = {}
+    for i, encoding in enumerate(batch.encodings()):
+        n_image_tokens = np.count_nonzero(encoding.input_ids < 0)
+        if encoding.images and not engine.images:
+            errors[i] = EncoderChanged(
+                f"the conversation has images, but {engine.model!r} is served without "
+                "`engine.images`. The model may have just changed; send the conversation again",
+                i,
+            )
+        elif n_image_tokens != sum(image.n_tokens for image in encoding.images):
+            errors[i] = RewardError(
+                "the conversation's image tokens do not match the images that reached the replica; "
+                "run the same version of reward-cluster in all processes of the service",
+                i,
+            )
     return errors
 
 

@@ -1,6 +1,7 @@
 """The batcher with scripted replicas. Time is virtual."""
 
 import asyncio
+import weakref
 from asyncio import create_task, gather, sleep
 from collections import defaultdict
 from contextlib import suppress
@@ -17,6 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from ray.exceptions import ActorDiedError
 from ray.serve.exceptions import DeploymentUnavailableError
+from support.image_encodings import make_chat
 
 from cluster import ClusterConfig, Encoding, EngineConfig, RewardError
 from cluster.config import ReplicaConfig, SchedulerConfig
@@ -787,3 +789,110 @@ async def test_a_batch_after_which_a_replica_is_faulty_runs_alone_and_loses_no_a
 
     assert await service.rewards(1) == [1]
     assert service.n_holds == n_faulty
+
+
+UNDECODABLE = 0
+CRASHES = 13
+
+
+class SeeingService(Service):
+    """A chat's reward has the shades of its images as digits."""
+
+    def __init__(self, *args, **options):
+        super().__init__(*args, **{"budget": 100} | options)
+        self.payloads = []
+
+    async def show(self, *chats, wait=False):
+        request = bytearray(protocol.to_bytes((EncodedBatch.from_encodings(chats), 0, None, wait)))
+        return summarize(protocol.from_bytes(await self.batcher.score_bytes(request)))
+
+    async def score_bytes(self, batch, hold=None, *, only):
+        self.payloads.append(batch)
+        result = protocol.from_bytes(await super().score_bytes(batch, hold, only=only))
+        items = [*map(self._look_at, protocol.from_bytes(batch).encodings())]
+        return protocol.to_bytes(
+            replace(BatchResult.from_items(items, self.load), wall_s=result.wall_s)
+        )
+
+    def _look_at(self, chat):
+        shades = [image.file[0] for image in chat.images]
+        if CRASHES in shades:
+            raise ActorDiedError()
+        if UNDECODABLE in shades:
+            return InvalidInput("the file is truncated")
+        return ItemResult(int("".join(map(str, shades))), 0, 1, Source("m", "r1", "invariant"))
+
+
+async def test_chats_with_equal_ids_share_a_result_only_if_their_images_are_equal():
+    service = SeeingService()
+    in_one_call = service.show(make_chat(1), make_chat(2), make_chat(1))
+    in_flight = service.show(make_chat(3), make_chat(1, 2), make_chat(2, 1))
+    assert await gather(in_one_call, in_flight) == [[1, 2, 1], [3, 12, 21]]
+
+    assert await service.show(make_chat(2), make_chat(4)) == [2, 4]
+    assert sum(map(len, service.batches)) == 6
+
+
+async def test_a_retry_and_a_hedge_carry_their_images():
+    service = SeeingService("ab", stuck_after_s=20)
+    service.next_errors = [ActorDiedError()]
+    assert await service.show(make_chat(1), make_chat(2)) == [1, 2]
+
+    service = SeeingService("a", stuck_after_s=20)
+    service.frozen.add("a")
+    call = create_task(service.show(make_chat(1), make_chat(2)))
+    await sleep(1)
+    service.takes_s["b"] = 10
+    assert await call == [1, 2]
+    assert service.targets == ["a", "b"]
+
+
+async def test_an_image_that_crashes_replicas_is_not_held_against_another():
+    service = SeeingService()
+    assert await service.show(make_chat(CRASHES), make_chat(1)) == ["scoring_failed", 1]
+    assert await service.show(make_chat(2)) == [2]
+
+
+async def test_an_undecodable_file_is_tried_once_and_says_nothing_about_its_replica():
+    service = SeeingService("ab")
+    assert await service.show(make_chat(UNDECODABLE)) == ["invalid_input"]
+    state = await service.batcher.state()
+    assert len(service.batches) == 1
+    assert not state.struck
+    assert state.replica_tokens_per_s == 0
+
+    assert await service.show(make_chat(UNDECODABLE), make_chat(1)) == ["invalid_input", 1]
+
+
+async def test_an_image_from_many_calls_is_kept_and_sent_once_and_then_freed():
+    service = SeeingService()
+    service.frozen.add("a")
+    chats = [make_chat(1, response=i, n_bytes=100_000) for i in range(8)]
+    batches = [EncodedBatch.from_encodings([chats.pop()]) for _ in range(8)]
+    copies = [weakref.ref(batch.images[0][0]) for batch in batches]
+    calls = gather(*map(service.batcher.score_batch, batches))
+    await sleep(1)
+    assert sum(copy() is not None for copy in copies) == 1
+
+    service.frozen.clear()
+    assert [*map(summarize, await calls)] == [[1]] * 8
+    (payload,) = service.payloads
+    assert len(payload) < 110_000
+
+    del batches
+    await sleep(1)
+    assert not any(copy() for copy in copies)
+
+
+async def test_a_waiting_call_does_not_keep_its_serialized_request():
+    service = SeeingService()
+    request = bytearray(protocol.to_bytes((EncodedBatch.from_encodings([make_chat(1)]),)))
+    call = create_task(service.batcher.score_bytes(request))
+    await sleep(1)
+    assert not request
+    assert summarize(protocol.from_bytes(await call)) == [1]
+
+
+def test_a_batch_without_images_names_no_class_that_earlier_releases_lack():
+    assert b"ImageFile" not in protocol.to_bytes(EncodedBatch.from_encodings([make_chat()]))
+    assert b"ImageFile" in protocol.to_bytes(EncodedBatch.from_encodings([make_chat(1)]))

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from support.image_encodings import make_chat, make_image
 
 from cluster import Encoding
 from cluster.config import SchedulerConfig
@@ -16,7 +17,13 @@ from cluster.engine.packing import pack
 from cluster.errors import MAX_RETRY_AFTER_S, Overloaded
 from cluster.serving.batching.affinity import PREFIXES_PER_REPLICA, PrefixAffinity
 from cluster.serving.batching.prefixes import BLOCK_TOKENS, compute_anchors, count_unique_tokens
-from cluster.serving.batching.scheduler import GROUP_BUDGETS, MAX_SKIPPED, Scheduler
+from cluster.serving.batching.scheduler import (
+    GROUP_BUDGETS,
+    IMAGE_BYTES_PER_TOKEN,
+    IMAGE_WAITING_LIMIT_FACTOR,
+    MAX_SKIPPED,
+    Scheduler,
+)
 
 BUDGET = 100
 LIMIT = 300
@@ -374,3 +381,50 @@ def test_affinity_remembers_the_latest_prefixes_of_the_latest_256_replicas():
     for replica in ("b", "a", *range(255)):
         affinity.record(replica, responses[:1])
     assert affinity.find_replicas(responses[0]) == {"a", *range(255)}
+
+
+@pytest.mark.parametrize("share_prompts", [True, False])
+@pytest.mark.parametrize(
+    ("wait", "n_fitting"), [(False, 8), (True, 8 * IMAGE_WAITING_LIMIT_FACTOR)]
+)
+def test_queued_images_count_by_their_bytes(share_prompts, wait, n_fitting):
+    def add(*shades, response=1):
+        chat = make_chat(*shades, response=response, n_bytes=IMAGE_BYTES_PER_TOKEN * 1000 // 8)
+        queue.add([Request(chat)], 0.0, wait=wait)
+
+    queue = Scheduler(SchedulerConfig(max_queued_tokens=1000), 100, share_prompts)
+    for _ in range(2):  # A drained queue has all its room again.
+        for shade in range(n_fitting):
+            add(shade)
+        with pytest.raises(Overloaded, match="bytes of images"):
+            add(n_fitting)
+        add(0, response=2)  # This image is already queued.
+        add()
+        assert sum(map(len, drain(queue))) == n_fitting + 2
+
+
+def test_images_of_waiting_calls_leave_room_for_other_calls():
+    limit = IMAGE_BYTES_PER_TOKEN * 1000
+    queue = Scheduler(SchedulerConfig(max_queued_tokens=1000), 100)
+    queue.add([Request(make_chat(1, n_bytes=2 * limit))], 0.0, wait=True)
+    queue.add([Request(make_chat(2, n_bytes=limit // 2))], 0.0)
+    assert len(queue) == 2
+
+
+@given(
+    chats=st.lists(st.lists(st.integers(1, 9), max_size=5), min_size=1, max_size=20),
+    n_prompt=st.sampled_from([2, 70]),
+)
+def test_a_batch_has_a_bounded_size_in_bytes(chats, n_prompt):
+    def list_images(requests):
+        return {image for request in requests for image in request.encoding.images}
+
+    queue = Scheduler(SchedulerConfig(), 100)
+    queue.add([Request(make_chat(*shades, n_prompt=n_prompt)) for shades in chats], 0.0)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(f"{Scheduler.__module__}.MAX_BATCH_IMAGE_BYTES", 3 * len(make_image(1).file))
+        batches = drain(queue)
+
+    assert sum(map(len, batches)) == len(chats)
+    for batch in batches:
+        assert len(list_images(batch)) <= 3 or list_images(batch) == list_images(batch[:1])

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from support.image_encodings import make_chat
 
 from cluster import Encoding, EngineConfig, RewardError
 from cluster.config import FakeGpuConfig
@@ -459,3 +460,21 @@ async def test_a_batch_reports_its_arithmetic_and_total_forward_time(smallest_ch
     [second] = in_float32.sources
     assert first.arithmetic.startswith("cpu ")
     assert first != second == first._replace(arithmetic=second.arithmetic)
+
+
+@pytest.mark.parametrize(
+    ("sees", "chat", "code"),
+    [
+        (True, make_chat(1), None),
+        (True, make_chat(), None),
+        (False, make_chat(1), "encoder_changed"),
+        (True, replace(make_chat(1), images=()), "internal"),
+        (True, replace(make_chat(1), images=(), fingerprint=""), "invalid_input"),
+    ],
+)
+async def test_a_chat_is_never_scored_without_its_images(sees, chat, code):
+    engine = replace(CONFIG, images=sees)
+    replica = module.Replica(engine, lambda config: SleepBackend(config, FAST), stuck_after_s=0.0)
+    await replica.reconfigure({})
+    errors = (await score(replica, chat, make_chat())).errors
+    assert {i: error.code for i, error in errors.items()} == ({0: code} if code else {})
