@@ -21,6 +21,7 @@ from cluster.engine import progress
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.heads.heads import HeadReader, HeadResult
+from cluster.engine.images.tower import BadImages, Tower
 from cluster.engine.memory_errors import make_memory_error
 from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel
@@ -45,6 +46,7 @@ class BatchScorer:
     Attributes:
         compute_rewards: The forward pass of a model with an ordinary head.
         longest_scored: The most tokens of any conversation that has fitted into memory.
+        tower: The vision tower, with `engine.images`.
     """
 
     model: PackedRewardModel
@@ -55,6 +57,7 @@ class BatchScorer:
     head_reader: HeadReader | None
     compute_rewards: Callable[[Batch, CachedForward | None], list[float]]
     longest_scored: int
+    tower: Tower | None = None
 
     def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         """Score the tokenized conversations, after checking that the reward head can read them.
@@ -183,6 +186,12 @@ class BatchScorer:
         """Score one batch. A conversation whose result is NaN or infinite is scored again alone."""
         batch = self.pack_batch(encodings)
         started = time.perf_counter()
+        try:
+            batch = self._attach_images(batch, encodings)
+        except BadImages as bad:
+            checked = [bad.find_error(encoding) or encoding for encoding in encodings]
+            others = valid_items(checked)
+            return with_errors(checked, self._score_batch(others, store) if others else [])
         with self.prefix_cache.use(batch, encodings, store) as forward:
             readings = self._run_batch(batch, encodings, forward)
             # Attention multiplies masked values by zero, so a NaN or an infinity also reaches
@@ -196,6 +205,13 @@ class BatchScorer:
             else:
                 results.extend(self._score_batch([encoding], store))
         return results
+
+    def _attach_images(self, batch: Batch, encodings: Sequence[Encoding]) -> Batch:
+        if self.tower is None or not any(encoding.images for encoding in encodings):
+            return batch
+        if self.model.numerics == "reference":
+            return self.tower.attach_pixels(batch, encodings)
+        return self.tower.attach_features(batch, encodings)
 
     def _run_batch(
         self, batch: Batch, encodings: Sequence[Encoding], forward: CachedForward | None

@@ -48,6 +48,7 @@ from cluster.engine.footprint import is_below_default_limit, make_limit_error, r
 from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.heads.heads import HeadReader
 from cluster.engine.host_memory import HostMemory, list_tensors, release_cuda_cache
+from cluster.engine.images.tower import Tower
 from cluster.engine.known_answers import CHATS, AnswerSource
 from cluster.engine.lm_head import (
     compute_label_mass,
@@ -65,10 +66,12 @@ from cluster.engine.packing import Batch
 from cluster.engine.prefix_cache import CachedForward, PrefixCache
 from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
 from cluster.engine.self_checks import check_prefix_cache, enable_cuda_graphs
+from cluster.engine.self_checks.images import check_images
 from cluster.engine.tensor_parallel import load_sharded
 from cluster.engine.tuning import (
     MIN_LIMITED_CACHE_BYTES,
     fits_full_batch,
+    fits_largest_image,
     fits_longest_chat,
     measure_activation_bytes,
     resolve_prefix_cache_bytes,
@@ -76,6 +79,7 @@ from cluster.engine.tuning import (
 from cluster.engine.weight_storage import copy_mapped_weights
 from cluster.errors import (
     ConfigError,
+    InvalidInput,
     ModelRefused,
     RewardError,
     TooLong,
@@ -100,6 +104,7 @@ class Engine:
         lacked_memory: Whether the GPU ran out of memory during loading. The execution plan may
             then be slower than the one that a load with more free memory selects.
         sleep_registry: A file through which `sleep` shares its host copy with other processes.
+        tower: The vision tower, with `engine.images`.
     """
 
     def __init__(
@@ -127,6 +132,7 @@ class Engine:
         self._has_new_lm_head = False
         self._limit: MemoryLimit | None = None
         self._adapter_padding: TrainedPadding | None = None
+        self.tower = _find_tower(model, encoder)
 
     def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         """Score each encoding with the adapter that it names, or with the base model.
@@ -157,6 +163,11 @@ class Engine:
 
     def _score_own(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         scorer = self._make_batch_scorer()
+        if self.tower is not None:
+            encodings = [*map(self.tower.number_images, encodings)]
+        elif any(encoding.images for encoding in encodings):
+            error = InvalidInput("the model cannot see the batch's images; set `engine.images`")
+            return [error] * len(encodings)
         if self._adapter_padding:
             converted = [self._adapter_padding.convert(encoding) for encoding in encodings]
             results = with_errors(converted, scorer.score(valid_items(converted)))
@@ -193,6 +204,7 @@ class Engine:
             self._head_reader,
             self.compute_rewards,
             self._longest_scored,
+            self.tower,
         )
 
     @classmethod
@@ -266,7 +278,8 @@ class Engine:
 
     def _fill(self, limit: MemoryLimit) -> str:
         """Take all of `limit`, with a cache that a full batch allows. Return what does not fit."""
-        model = next(iter(self.adapters.values()), self).model
+        first = next(iter(self.adapters.values()), self)
+        model = first.model
         cache = self.prefix_cache
         self.size_prefix_cache()
         self._limit = limit
@@ -274,9 +287,12 @@ class Engine:
         limit.hold()
         if not fits_longest_chat(model, self.config, longest):
             return f"a chat of {longest} tokens"
+        if not fits_largest_image(first.tower, longest):
+            return "the largest image that `image_processor` allows"
         while True:
             self.release_prefix_cache()
-            if self._hold_memory() and fits_full_batch(model, self.config, longest):
+            fits = self._hold_memory() and fits_full_batch(model, self.config, longest)
+            if fits and fits_largest_image(first.tower, longest):
                 return ""
             if self.config.prompt_cache_mib or cache.max_bytes <= MIN_LIMITED_CACHE_BYTES:
                 return "a full batch and the prefix cache"
@@ -483,12 +499,16 @@ class Engine:
             base_cache: For an adapter, the prefix cache of the engine whose weights it shares.
         """
         model.trailing_pad_ids = encoder.trailing_pad_ids
-        execution_plan = select_execution_plan(model, config, encoder.max_tokens)
+        tower = _find_tower(model, encoder)
+        check = partial(check_images, model, tower, encoder.encode_test_image()) if tower else None
+        execution_plan = select_execution_plan(model, config, encoder.max_tokens, check)
         engine = cls(model, encoder, config)
         progress.log.info("Warming up the model, which will run with: %s.", execution_plan)
         engine.warm_up()
         engine._enable_prefix_cache(base_cache)
-        engine._activation_bytes = measure_activation_bytes(model, config, encoder.max_tokens)
+        engine._activation_bytes = measure_activation_bytes(
+            model, config, encoder.max_tokens, tower
+        )
         fallbacks = engine._own_fallbacks = (*engine.info.fallbacks, *model.fallbacks)
         engine.info = replace(engine.info, execution_plan=str(execution_plan), fallbacks=fallbacks)
         return engine
@@ -706,6 +726,11 @@ class Engine:
     def prompt_stats(self) -> PromptCacheStats:
         """The size of the prefix cache, and its hits and misses since the model was loaded."""
         return self.prefix_cache.stats
+
+
+def _find_tower(model: PackedRewardModel, encoder: ChatEncoder) -> Tower | None:
+    images = encoder.images
+    return None if images is None else Tower(model.module.base_model, images.processor)
 
 
 def _packs_recurrent_layers(config: EngineConfig) -> bool:

@@ -12,11 +12,13 @@ lack of memory is reported as such, and never switches a FlashAttention version 
 | layers | fused with Triton or native kernels, fused in plain torch, Transformers' layers |
 | norms and MLPs in Transformers' layers | Triton or native kernels, Transformers' modules |
 | batch invariance | shared prefixes, no shared prefixes, one conversation per forward pass |
+| images | packed, Transformers without packing |
 | compilation, CUDA graphs | on if configured, off |
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -94,12 +96,15 @@ class ExecutionPlan:
 
 
 def select_execution_plan(
-    model: PackedRewardModel, config: EngineConfig, max_tokens: int
+    model: PackedRewardModel,
+    config: EngineConfig,
+    max_tokens: int,
+    check_images: Callable[[], str | None] | None = None,
 ) -> ExecutionPlan:
     """Select the fastest kernels and optimizations that pass their self-checks for `model`.
 
     `model` is configured in place, for conversations of up to `max_tokens`. The returned plan lists
-    what was selected and what was rejected.
+    what was selected and what was rejected. `check_images` returns why they cannot be packed.
 
     Raises:
         ModelRefused: Even the Transformers forward pass of the model fails.
@@ -114,6 +119,8 @@ def select_execution_plan(
         model.max_unpadded_rows = max_rows
     configure_layers(model, max_rows, "model" if is_sharded else config.layers)
     enforce_batch_invariance(model, max_tokens)
+    if check_images and model.numerics != "reference" and (reason := check_images()):
+        self_checks.stop_packing(model, max_tokens, reason)
     _report_slow_attention(model, max_tokens)
     is_packed = model.numerics != "reference"
     is_compiled = config.layers == "compiled" and is_packed and _compile(model, max_tokens)

@@ -19,7 +19,9 @@ from cluster.engine.checkpoint import load_config, resolve_load_dtype
 from cluster.engine.checkpoint.formats import is_gemma4
 from cluster.engine.device import resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.images.memory import estimate_feature_bytes, estimate_tower_bytes
 from cluster.engine.loading.activations import (
+    FRAGMENTATION,
     estimate_activation_bytes,
     estimate_chat_bytes,
     estimate_graph_bytes,
@@ -106,10 +108,20 @@ class _Model:
             estimate_chat_bytes(config, text, max(self.longest(config), n_trial), is_fused),
             estimate_probe_bytes(config, text, is_fused),
         )
+        if config.images:
+            forward = self._add_images(config, forward, cache)
         checks = self._estimate_copy_bytes(config, is_fused) if n_ranks == 1 else 0
         serving = gaps + forward + estimate_graph_bytes(config, text)
         total = weights + max(checks, serving) + SLACK_BYTES + count_overhead_bytes(config)
         return math.ceil(10 * total / GIB) / 10
+
+    def _add_images(self, config: EngineConfig, forward_bytes: int, cache_bytes: int) -> int:
+        """Return the peak of a batch with images. The tower runs before the other layers."""
+        itemsize = get_itemsize(config)
+        longest = self.longest(config)
+        tower = int(FRAGMENTATION * estimate_tower_bytes(config, longest, itemsize))
+        features = estimate_feature_bytes(config, max(longest, config.token_budget), itemsize)
+        return max(forward_bytes, tower + cache_bytes) + features
 
     def _estimate_copy_bytes(self, config: EngineConfig, is_fused: bool) -> int:
         """Return the memory of the self-checks' copy of the first layers."""

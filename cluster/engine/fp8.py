@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear
 
+from cluster.engine.checkpoint.formats import in_tower
 from cluster.engine.kernels.eager import quantize_rows
 from cluster.engine.torch_private import require_private
 from cluster.errors import ModelRefused
@@ -110,7 +111,7 @@ def require_fp8_matmul(device: torch.device, dtype: torch.dtype) -> None:
         ) from error
 
 
-def quantize(module: Any, device: torch.device) -> None:
+def quantize(module: Any, device: torch.device, keeps_towers: bool = False) -> None:
     """Move `module` to `device` with its linear layers in FP8.
 
     Layers are converted one at a time, so the device never holds the model in 16 bits.
@@ -119,13 +120,13 @@ def quantize(module: Any, device: torch.device) -> None:
         ModelRefused: More than about 9% of the layers' weights cannot run in FP8, for example
             because they belong to experts.
     """
-    for path in find_quantizable_paths(module):
+    for path in find_quantizable_paths(module, keeps_towers):
         module.set_submodule(path, Fp8Linear(module.get_submodule(path), device))
     module.to(device)
 
 
-def find_quantizable_paths(module: Any) -> list[str]:
-    """Return the paths of the linear layers that can run in FP8.
+def find_quantizable_paths(module: Any, keeps_towers: bool = False) -> list[str]:
+    """Return the paths of the linear layers that can run in FP8, and are not in a kept tower.
 
     Raises:
         ModelRefused: More than about 9% of the layers' weights cannot run in FP8, for example
@@ -135,7 +136,7 @@ def find_quantizable_paths(module: Any) -> list[str]:
     n_quantized = 0
     n_skipped = 0
     for path, part in module.base_model.named_modules(prefix=module.base_model_prefix):
-        if isinstance(part, nn.Embedding) or ".lora_" in path:
+        if isinstance(part, nn.Embedding) or ".lora_" in path or (keeps_towers and in_tower(path)):
             continue
         if type(part) is nn.Linear and not any(size % ALIGNMENT for size in part.weight.shape):
             paths.append(path)

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.checkpoint import fetch, locate
+from cluster.engine.checkpoint import fetch, load_config, locate
+from cluster.engine.checkpoint.formats import IMAGE_TYPES
 from cluster.engine.transformers_attention import keep_softcap
 from cluster.types import TokenIds
 
@@ -33,7 +34,9 @@ def measure_label_mass(config: EngineConfig, ids: TokenIds, tokens: Sequence[str
     source = locate(config.model)
     dtype = "float32" if config.dtype == "float32" else "auto"
     tokenizer = auto.AutoTokenizer.from_pretrained(source, revision=config.revision)
-    model = auto.AutoModelForCausalLM.from_pretrained(source, revision=config.revision, dtype=dtype)
+    can_see = load_config(config).model_type in IMAGE_TYPES
+    loader = auto.AutoModelForImageTextToText if can_see else auto.AutoModelForCausalLM
+    model = loader.from_pretrained(source, revision=config.revision, dtype=dtype)
     keep_softcap(model)
     with torch.inference_mode():
         logits = model(torch.tensor([ids.tolist()]), logits_to_keep=1).logits

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from threading import Lock
+from typing import Any
 
 from cluster.config import EngineConfig
 from cluster.data.conversation import as_list
+from cluster.data.images import ImageEncoder
+from cluster.data.media import contains_media, find_media, list_images, map_media
 from cluster.data.padding import PaddingCheck
-from cluster.data.results import require_reward
+from cluster.data.results import catch_invalid, require_reward, valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.data.turns import EncodedTurns, encode_samples
 from cluster.engine.batch_scorer import FORWARDS_PER_STEP
@@ -57,7 +60,8 @@ class OfflineScorer:
     def encode(self, conversations: Sequence[Conversation]) -> list[Encoding | RewardError]:
         """Tokenize conversations, and return an `Encoding` or an error for each, in order."""
         items = as_list(conversations)
-        encodings = self._engine.encoder.encode_all(items)
+        loaded = self._load_images(items)
+        encodings = with_errors(loaded, self._engine.encoder.encode_all(valid_items(loaded)))
         self._padding.warn(items, encodings)
         return encodings
 
@@ -79,11 +83,27 @@ class OfflineScorer:
         encoder = self._engine.encoder
         samples = [Sample.of(item, per_turn) for item in as_list(conversations)]
         if not per_turn:
-            results = self._score_items(encode_samples(encoder, samples, adapter))
+            loaded = self._load_images(samples)
+            encoded = encode_samples(encoder, valid_items(loaded), adapter)
+            results = self._score_items(with_errors(loaded, encoded))
             self._padding.warn(samples, results)
             return results
         # Expanded lazily, because the prefixes of all conversations may not fit in memory.
         return self._score_items(encode_samples(encoder, [one], adapter)[0] for one in samples)
+
+    def _load_images(self, items: list[Any]) -> list[Any]:
+        """Convert the caller's images to data URIs, as a client does, if the model sees them."""
+        if self._engine.encoder.images is None:
+            return items
+        encoder = ImageEncoder()
+
+        def load(item: Any) -> Any:
+            sample = Sample.of(item)
+            uris = iter(encoder.encode(list_images(each for _, each in find_media(sample))))
+            loaded = map_media(sample, lambda key, each: next(uris) if key == "images" else each)
+            return Sample.of(loaded)
+
+        return [catch_invalid(load, item) if contains_media(item) else item for item in items]
 
     def score_encoded(
         self, encodings: Sequence[Encoding | RewardError], any_head: bool = False

@@ -17,6 +17,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, pairwise
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -60,6 +61,7 @@ class Batch:
         n_tokens: The total length of all sequences, before prefix sharing.
         n_cached_segments: How many leading segments come from the prefix cache.
         max_matmul_rows: If it is not 0, matmuls run in pieces of this many rows.
+        images: The `PackedImages` or `ChatImages` of a batch with images.
     """
 
     input_ids_T: TokenIds
@@ -69,6 +71,7 @@ class Batch:
     n_tokens: int
     n_cached_segments: int = 0
     max_matmul_rows: int = 0
+    images: Any = None
 
     @property
     def n_unique_tokens(self) -> int:

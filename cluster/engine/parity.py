@@ -38,6 +38,7 @@ from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.preview import preview_input
 from cluster.engine.environment import set_variable
 from cluster.engine.heads.heads import Head
+from cluster.engine.images.reference import build_test_chat
 from cluster.engine.loading.load_checks import require_loadable
 from cluster.engine.loading.loading import check_tensors
 from cluster.engine.loading.memory import estimate_weight_bytes, plan_memory, read_free_bytes
@@ -332,8 +333,10 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
 @set_variable("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "0")  # For the ranks of tensor parallelism.
 def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
     """Score the test chats with plain Transformers, then with the engine, and report on both."""
-    chats = [(name, _mark_steps(chat, resolve_custom_head(config))) for name, chat in CHATS]
     encoder = ChatEncoder.load(config)
+    with_image = [("image", build_test_chat())] if config.images else []
+    head = resolve_custom_head(config)
+    chats = [(name, _mark_steps(chat, head)) for name, chat in (*CHATS, *with_image)]
     expected, recipes = _run_reference(config, encoder, [chat for _, chat in chats], other_recipes)
     gc.collect()  # The reference's weights must be gone before the engine loads its own.
     pairs = [
@@ -502,7 +505,7 @@ def _compare_chat(
     n_tokens = len(expected.input_ids)
     if isinstance(encoding, RewardError):
         return VerifyRow(name, n_tokens, problem=encoding.message)
-    same_ids = encoding.input_ids.tolist() == list(expected.input_ids)
+    same_ids = encoding.vocabulary_ids.tolist() == list(expected.input_ids)
     if isinstance(score, RewardError):
         return VerifyRow(name, n_tokens, same_ids, problem=score.message)
     if not math.isfinite(expected.reward):

@@ -32,6 +32,8 @@ from cluster.engine.device import resolve_device
 from cluster.engine.encoding.template_roles import to_template_roles
 from cluster.engine.heads.head_layers import RewardHead
 from cluster.engine.heads.heads import Head, HeadReader
+from cluster.engine.images.reference import ReferenceProcessor, find_image
+from cluster.engine.images.template import select_template
 from cluster.engine.loading.adapter_loading import open_peft_folder, silence_loading_logs
 from cluster.engine.loading.loading import load_module
 from cluster.engine.recurrence.layers import avoid_fla_in_float32
@@ -115,7 +117,8 @@ class TransformersReference:
         self._pad_id = self._format.select_pad_id(tokenizer.pad_token_id, tokenizer.eos_token_id)
         if self._pad_id is None:
             self._pad_id = getattr(self._model_config.get_text_config(), "pad_token_id", None)
-        tokenizer.chat_template = config.chat_template or tokenizer.chat_template
+        self._images = ReferenceProcessor(config, tokenizer) if config.images else None
+        tokenizer.chat_template = config.chat_template or select_template(config, tokenizer)
         if self._head and self._head.template:
             tokenizer_template = (
                 tokenizer.get_chat_template().removesuffix("\n") if tokenizer.chat_template else ""
@@ -171,6 +174,7 @@ class TransformersReference:
         model = self._model
         config = self._config
         tensors = {name: torch.tensor([row], device=model.device) for name, row in inputs.items()}
+        tensors |= self._build_image_tensors(tensors["input_ids"], chat)
         options = {} if self._is_encoder else {"use_cache": False}
         with avoid_fla_in_float32(model):
             logits = model(**tensors, **options).logits[0].float().cpu()
@@ -260,10 +264,19 @@ class TransformersReference:
             )
         return inputs
 
+    def _build_image_tensors(self, ids_1T: Any, chat: Chat | ChatWithTools) -> dict[str, Any]:
+        image = find_image(_to_chat_with_tools(chat).messages)
+        return self._images.build_tensors(ids_1T, image) if self._images and image else {}
+
     def _tokenize_chat(self, chat: Chat | ChatWithTools, prompt_only: bool = False) -> list[int]:
+        ids = self._tokenize_text(chat, prompt_only)
+        image = find_image(_to_chat_with_tools(chat).messages)
+        return self._images.expand(ids, image) if self._images and image else ids
+
+    def _tokenize_text(self, chat: Chat | ChatWithTools, prompt_only: bool) -> list[int]:
         tokenizer = self._tokenizer
         if self._head and self._head.lines and not prompt_only:
-            ids = self._tokenize_chat(chat, prompt_only=True)
+            ids = self._tokenize_text(chat, prompt_only=True)
             for line in _to_chat_with_tools(chat).messages[-1]["content"].split("\n"):
                 for text in (line, "\n"):
                     ids += tokenizer.encode(text, add_special_tokens=False)
@@ -326,8 +339,10 @@ class TransformersReference:
         reader = HeadReader(head, self._tokenize_head_text)
         places = reader.find_positions(np.array(ids, np.int32), next(differing, len(prompt)))
         ids_1T = torch.tensor([ids], device=self._model.device)
+        images = self._build_image_tensors(ids_1T, chat)
         with avoid_fla_in_float32(self._model):
-            hidden_TD = self._model.base_model(ids_1T, use_cache=False).last_hidden_state[0]
+            output = self._model.base_model(ids_1T, **images, use_cache=False)
+        hidden_TD = output.last_hidden_state[0]
         layers: RewardHead = self._model.score
         outputs_RK = layers(hidden_TD)[places.outputs]
         gate_GD = hidden_TD[places.gates]

@@ -7,6 +7,8 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.engine.footprint import SLACK_BYTES
+from cluster.engine.images.memory import estimate_feature_bytes, run_largest_image
+from cluster.engine.images.tower import Tower
 from cluster.engine.loading.activations import FRAGMENTATION, estimate_activation_bytes
 from cluster.engine.loading.memory import read_free_bytes
 from cluster.engine.memory_limit import MemoryLimit
@@ -69,7 +71,7 @@ def resolve_prefix_cache_bytes(
 
 @torch.inference_mode()
 def measure_activation_bytes(
-    model: PackedRewardModel, config: EngineConfig, max_tokens: int
+    model: PackedRewardModel, config: EngineConfig, max_tokens: int, tower: Tower | None = None
 ) -> int:
     """Run a full batch, and return the GPU memory that it took, if the cache's size depends on it.
 
@@ -85,7 +87,11 @@ def measure_activation_bytes(
     torch.cuda.reset_peak_memory_stats(device)
     if run_if_it_fits(model.compute_pooled, batch) is None:
         return read_free_bytes(str(device))
+    if not fits_largest_image(tower, max_tokens):
+        return read_free_bytes(str(device))
     peak = torch.cuda.max_memory_allocated(device) - before
+    if tower is not None:
+        peak += estimate_feature_bytes(config, batch.n_tokens, model.dtype.itemsize)
     if not config.max_memory_gib:
         return peak
     # A hard limit also has to allow for fragmentation, and for batches of other shapes.
@@ -103,6 +109,11 @@ def fits_longest_chat(model: PackedRewardModel, config: EngineConfig, max_tokens
     """Run a chat of `max_tokens` if it exceeds a batch, and return whether it had enough memory."""
     is_in_batch = max_tokens <= _count_batch_tokens(model, config)
     return is_in_batch or _fits(model, _build_batch(model, max_tokens, max_tokens))
+
+
+def fits_largest_image(tower: Tower | None, max_tokens: int) -> bool:
+    """Run the vision tower, if there is one, and return whether it had enough memory."""
+    return tower is None or run_if_it_fits(run_largest_image, tower, max_tokens) is not None
 
 
 @torch.inference_mode()

@@ -21,6 +21,10 @@ ENCODER_TYPES = (
     "xlm-roberta",
 )
 """Values of `model_type` that are scored as bidirectional encoders."""
+IMAGE_TYPES = ("idefics3", "qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_5")
+"""Values of `model_type` whose models can see images. SmolVLM's is the first."""
+TOWERS = ("visual", "vision_tower", "audio_tower", "vision_model", "connector")
+"""The parts of a backbone that encode images or audio."""
 DEQUANTIZED_METHODS = ("fp8", "compressed-tensors", "mxfp4")
 """Quantization methods that Transformers can convert back to ordinary weights while it loads."""
 VLLM_METHODS = ("gptq", "awq")
@@ -84,7 +88,13 @@ def require_supported(model: str, model_config: Any, base: str | None = None) ->
 def get_text_model(module: Any) -> Any:
     """Return the part of a Transformers model that reads text, without its head and its towers."""
     body = getattr(module, "base_model", module)
-    return getattr(body, "language_model", body)
+    is_smolvlm = type(body).__name__ == "Idefics3Model"
+    return getattr(body, "text_model" if is_smolvlm else "language_model", body)
+
+
+def in_tower(name: str) -> bool:
+    """Return whether the module or tensor `name` belongs to one of the `TOWERS`."""
+    return any(part in TOWERS for part in name.split(".")[:2])
 
 
 def list_layer_sizes(text_config: Any, name: str) -> set[int]:

@@ -21,6 +21,11 @@ WRAPPER_PREFIXES = ("_orig_mod.", "module.")
 HEAD_NAMES_BY_CLASS = {"LlamaRewardModel": "regression_head"}
 """The name of the linear head for each model class (in config.json) that does not call it `score`.
 `LlamaRewardModel` is the class of UltraRM."""
+QWEN_VL_RENAMINGS = {
+    r"^visual\.": "model.visual.",
+    r"^model\.(embed_tokens|layers|norm)\.": r"model.language_model.\1.",
+}
+"""Transformers applies these only to its own classes for Qwen2-VL, which include no classifier."""
 HEAD_WORDS = ("score", "head", "classifier", "regression", "reward", "gating", "summary")
 """Substrings that identify a tensor as part of a head."""
 
@@ -74,11 +79,13 @@ def build_key_mapping(config: EngineConfig) -> dict[str, str]:
     is_fp8 = (read_config_json(config).get("quantization_config") or {}).get(
         "quant_method"
     ) == "fp8"
+    is_qwen2_vl = read_config_json(config).get("model_type") in ("qwen2_vl", "qwen2_5_vl")
     return {
         f"^({'|'.join(map(re.escape, WRAPPER_PREFIXES))})+": "",
         r"^rwtransformer\.": "model.",  # DeepSpeed-Chat
         r"^transformer\.(embed_tokens|layers|norm)\.": r"model.\1.",  # Starling
         rf"^{re.escape(get_head_layer_name(config))}\.": "score.",
+        **(QWEN_VL_RENAMINGS if is_qwen2_vl else {}),
         **(internlm2.RENAMINGS if is_internlm2(config) else {}),
         **({r"\.weight_scale$": ".weight_scale_inv"} if is_fp8 else {}),  # AutoFP8
     }

@@ -64,6 +64,8 @@ from cluster.engine.encoding.trained_padding import (
     resolve_trained_padding,
 )
 from cluster.engine.heads.heads import HEAD_DESCRIPTION_FILE, Head, find_occurrences
+from cluster.engine.images.inputs import ImageInputs
+from cluster.engine.images.processor import ImageProcessor, has_own_processor
 from cluster.engine.packing import count_common_prefix
 from cluster.errors import (
     ConfigError,
@@ -117,7 +119,10 @@ class ChatEncoder:
         chat_end: Those ids, with the tokenizer's pad and EOS tokens.
         fingerprint: A hash of everything that determines the ids. Each Encoding carries it, so that
             a replica can detect ids from a different tokenizer, template or settings.
+        images: Encodes chats with images. It is None without `engine.images`.
     """
+
+    images: ImageInputs | None = None
 
     def __init__(
         self,
@@ -222,7 +227,7 @@ class ChatEncoder:
             ModelRefused: The model cannot be found, or has no usable tokenizer or chat template.
         """
         text_config = load_config(config).get_text_config()
-        if is_encoder(config):
+        if is_encoder(config) and not config.images:
             return PairEncoder(read_tokenizer(config), text_config, config)
         return cls._from_tokenizer(load_tokenizer(config), text_config, config)
 
@@ -262,12 +267,14 @@ class ChatEncoder:
                     own.encode_all(_SAMPLE_CHATS), self.encode_all(_SAMPLE_CHATS), strict=True
                 )
             )
+        if not differs and self.images and has_own_processor(adapter):
+            differs = ImageProcessor(adapter).describe() != self.images.processor.describe()
         if differs:
             raise ModelRefused(
                 f"the adapter {adapter.model!r} encodes chats differently from its base model "
-                f"{config.model!r} (the tokenizer, the chat template or the tokens that the "
-                "reward head requires differ). Chats are tokenized only for the base model, so "
-                "serve this adapter in a separate service, as its engine.model"
+                f"{config.model!r} (the tokenizer, the chat template, the image processor or the "
+                "tokens that the reward head requires differ). Chats are tokenized only for the "
+                "base model, so serve this adapter in a separate service, as its engine.model"
             )
 
     @classmethod
@@ -283,7 +290,8 @@ class ChatEncoder:
         vocab_size = saved.n_tokens if saved else text_config.vocab_size
         require_matching_vocabulary(tokenizer, vocab_size, bool(find_base_model(config)))
         input_format = input_format or resolve_input_format(config)
-        return cls(
+        processor = ImageProcessor(config) if config.images else None
+        encoder = cls(
             tokenizer,
             vocab_size,
             resolve_max_tokens(text_config, config.max_tokens),
@@ -299,6 +307,24 @@ class ChatEncoder:
             config.answer_only,
             resolve_trained_padding(config),
         )
+        if processor is not None:
+            encoder._add_images(processor)
+        return encoder
+
+    def _add_images(self, processor: ImageProcessor) -> None:
+        """Accept images. The new fingerprint rejects ids from a process that would drop them."""
+        self.images = ImageInputs(processor, self._tokenizer, self.max_tokens)
+        self.encode_test_image()
+        described = f"{self.fingerprint} {processor.describe()}".encode()
+        self.fingerprint = hashlib.blake2b(described, digest_size=16).hexdigest()
+
+    def encode_test_image(self) -> Encoding:
+        """Encode a chat with a drawn image. Raises ModelRefused."""
+        assert self.images is not None
+        encoding = self.images.encode_test_chat(self._encode_texts)
+        if isinstance(encoding, RewardError):
+            raise ModelRefused(f"cannot encode a short chat with an image: {encoding.message}")
+        return encoding
 
     @property
     def trailing_pad_ids(self) -> TokenIds:
@@ -345,6 +371,14 @@ class ChatEncoder:
 
         A prompt that several chats share is tokenized once.
         """
+        if self.images is None:
+            return self._encode_texts(conversations)
+        read = partial(self._inputs.read_with_media, reader=Reader(self.vocab_size))
+        results = self.images.encode_all(conversations, read, self._encode_texts)
+        is_for_judge = any(isinstance(each, JudgeInput) for each in conversations)
+        return mark_shared_prefixes(results) if is_for_judge else results
+
+    def _encode_texts(self, conversations: Sequence[Any]) -> list[Encoding | RewardError]:
         judge_inputs = [each for each in conversations if isinstance(each, JudgeInput)]
         if judge_inputs:
             assert len(judge_inputs) == len(conversations)

@@ -97,11 +97,14 @@ class Inputs:
         chat: Any = self._fit_tools(reading)
         return self._completeness.adapt(chat) if self._completeness else chat, reading.template  # type: ignore[return-value]
 
-    def _read(self, sample: Sample, reader: Reader) -> Reading:
+    def read_with_media(self, sample: Sample, reader: Reader) -> Reading:
+        """Validate a sample, and read its text. Raises InvalidInput."""
         if self.converter is not None:
-            reading = self.converter.read(sample, reader)
-        else:
-            reading = Reading(reader("".join(sample.body) if sample.is_joined else sample))
+            return self.converter.read(sample, reader)
+        return Reading(reader("".join(sample.body) if sample.is_joined else sample))
+
+    def _read(self, sample: Sample, reader: Reader) -> Reading:
+        reading = self.read_with_media(sample, reader)
         if has_media(reading.messages):
             raise InvalidInput(
                 "the sample has an image, video or audio, which the reward model cannot see; to "

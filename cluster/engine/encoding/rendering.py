@@ -8,6 +8,7 @@ from typing import Any
 
 from cluster.engine.encoding.bos import BosRemoval, remove_bos
 from cluster.engine.encoding.template_roles import to_template_roles
+from cluster.engine.images.inputs import IMAGE_MARK, split_at_marks
 from cluster.types import Chat, ChatWithTools, TokenIds
 
 _DATE_FUNCTION = "strftime_now"
@@ -53,8 +54,13 @@ def render(
         chat = chat.messages
     if at_fixed_date and _DATE_FUNCTION in (source := tokenizer.get_chat_template(tools=tools)):
         variables["chat_template"] = _FIXED_DATE_MACRO + source
+    messages = to_template_roles(tokenizer, chat)
+    for message in messages:
+        content = message.get("content")
+        if isinstance(content, str) and IMAGE_MARK in content:
+            message["content"] = split_at_marks(content)
     text: str = tokenizer.apply_chat_template(
-        to_template_roles(tokenizer, chat),
+        messages,
         tools=tools,
         tokenize=False,
         add_generation_prompt=generation_prompt,

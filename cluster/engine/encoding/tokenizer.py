@@ -23,6 +23,7 @@ from cluster.engine.checkpoint.model_files import (
 )
 from cluster.engine.checkpoint.tensor_names import is_internlm2
 from cluster.engine.heads.heads import find_occurrences
+from cluster.engine.images.template import select_template
 from cluster.errors import ModelRefused
 from cluster.types import TokenIds
 
@@ -62,7 +63,7 @@ def load_tokenizer(config: EngineConfig) -> Any:
         ModelRefused: The tokenizer cannot be loaded, or it has no usable chat template.
     """
     tokenizer = read_tokenizer(config)
-    template = tokenizer.chat_template
+    template = tokenizer.chat_template = select_template(config, tokenizer)
     head = resolve_custom_head(config)
     if head and head.template:
         template = tokenizer.chat_template = insert_tokenizer_template(template, head.template)

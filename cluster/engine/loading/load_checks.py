@@ -14,7 +14,11 @@ from typing import Any
 from cluster.config import EngineConfig
 from cluster.engine.checkpoint import NO_HEAD_MESSAGE, load_config
 from cluster.engine.checkpoint.adapter_embeddings import find_saved_embeddings
-from cluster.engine.checkpoint.formats import get_quantization_method, require_supported
+from cluster.engine.checkpoint.formats import (
+    IMAGE_TYPES,
+    get_quantization_method,
+    require_supported,
+)
 from cluster.engine.checkpoint.head_detection import has_own_head, is_headless
 from cluster.engine.checkpoint.model_files import (
     ADAPTER_CONFIG,
@@ -235,10 +239,8 @@ def register_classifier(config: Any) -> None:
     from transformers.modeling_layers import GenericForSequenceClassification
 
     config_class = type(config)
-    if (
-        config_class in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING
-        or config_class not in MODEL_FOR_CAUSAL_LM_MAPPING
-    ):
+    generates = config_class in MODEL_FOR_CAUSAL_LM_MAPPING or config.model_type in IMAGE_TYPES
+    if config_class in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING or not generates:
         return
     backbone: Any = MODEL_MAPPING[config_class]
     pretrained_base = next(

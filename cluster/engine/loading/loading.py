@@ -133,7 +133,7 @@ def check_tensors(config: EngineConfig) -> None:
     if not (get_quantization_method(load_config(config)) or changes_base(config)):
         module = load_module(config, getattr(torch, config.dtype), torch.device("meta"))
         if config.quantization:
-            find_quantizable_paths(module)
+            find_quantizable_paths(module, keeps_towers=config.images)
 
 
 def load_adapter_on_shared_base(module: Any, config: EngineConfig, base: EngineConfig) -> Any:

@@ -14,6 +14,7 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.engine.checkpoint import resolve_load_dtype
+from cluster.engine.checkpoint.formats import in_tower
 from cluster.engine.checkpoint.model_files import find_base_model, is_encoder, read_config_json
 from cluster.engine.checkpoint.tensor_names import read_tensor_shapes
 from cluster.engine.device import compute_dtype, require_device, resolve_device
@@ -92,7 +93,8 @@ def _count_bytes(config: EngineConfig, upcast_per_layer: bool) -> int:
     total = 0
     for name, n_dims, n_values in list_loaded_tensors(config):
         is_matrix = n_dims == 2 and ".lora_" not in name and ".experts." not in name
-        if is_matrix and config.quantization and re.search(r"\.\d+\.", name):
+        is_quantized = config.quantization and not (config.images and in_tower(name))
+        if is_matrix and is_quantized and re.search(r"\.\d+\.", name):
             total += n_values
         else:
             total += n_values * (2 if is_matrix and upcast_per_layer else compute_bytes)

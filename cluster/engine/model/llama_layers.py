@@ -24,13 +24,14 @@ import torch
 from torch import Tensor
 
 from cluster.engine.attention import AttentionFn, LayerAttention
+from cluster.engine.checkpoint.formats import IMAGE_TYPES, get_text_model
 from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.kernels import Kernels, list_supported_kernels, load_kernels
 from cluster.engine.model import lora
 from cluster.engine.model.merged_linear import Matmul, can_merge, is_merged, merge
 from cluster.engine.padding import map_rows
 
-FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3")
+FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3", "Qwen2VLText", "Qwen2_5_VLText")
 
 
 class LlamaLayers:
@@ -162,14 +163,14 @@ class _Layer:
 
 def is_llama_like(module: Any) -> bool:
     """Return whether the fused layers implement the architecture of `module`."""
-    body = module.base_model
+    body = _get_decoder(module)
     is_known = type(body).__name__ in {f"{family}Model" for family in FAMILIES}
     return is_known and body.config.hidden_act == "silu"
 
 
 def has_merged_weights(module: Any) -> bool:
     """Return whether the fused layers of a Llama-like `module` would move no weight of its base."""
-    layers = module.base_model.layers
+    layers = _get_decoder(module).layers
     return all(is_merged(group) for layer in layers for group in _group_base_layers(layer))
 
 
@@ -178,7 +179,7 @@ def list_kernel_choices(module: Any) -> list[str]:
 
     The list is empty if the fused forward does not support the model.
     """
-    body = module.base_model
+    body = _get_decoder(module)
     if not is_llama_like(module) or lora.find_unsupported_feature(module):
         return []
     if lora.has_adapter(module) and find_fp8_layers(module):
@@ -210,8 +211,14 @@ def build_fused_layers(module: Any, kernels: str | None = None) -> LlamaLayers |
     if kernels is None:
         for name in choices[:-1]:
             with suppress(RuntimeError):
-                return LlamaLayers(module.base_model, name)
-    return LlamaLayers(module.base_model, kernels or choices[-1])
+                return LlamaLayers(_get_decoder(module), name)
+    return LlamaLayers(_get_decoder(module), kernels or choices[-1])
+
+
+def _get_decoder(module: Any) -> Any:
+    """Return the module with the layers. Other models with towers may change their inputs."""
+    can_see = module.config.model_type in IMAGE_TYPES
+    return get_text_model(module) if can_see else module.base_model
 
 
 def _group_base_layers(layer: Any) -> list[list[Matmul]]:

@@ -173,7 +173,7 @@ class PackedRewardModel(nn.Module):
             return cls.from_loaded_module(module, config)
         require_fp8_matmul(device, compute_dtype(config, device))
         module = load_module(config, dtype, torch.device("cpu"))
-        quantize(module, device)
+        quantize(module, device, keeps_towers=config.images)
         return cls.from_loaded_module(module, config)
 
     def with_adapter(self, config: EngineConfig, base: EngineConfig) -> PackedRewardModel:
@@ -281,7 +281,8 @@ class PackedRewardModel(nn.Module):
     ) -> Tensor:
         """Run one packed forward pass, and return each sequence's last hidden state [N, D]."""
         n_rows = batch.n_unique_tokens
-        if self.graphs and not torch.is_grad_enabled() and n_rows <= max(self.graphs):
+        can_replay = self.graphs and not torch.is_grad_enabled() and batch.images is None
+        if can_replay and n_rows <= max(self.graphs):
             batch = pad_rows(batch, sorted(self.graphs))
         else:
             n_rows = self._confirm_padding(n_rows)
@@ -290,6 +291,8 @@ class PackedRewardModel(nn.Module):
             if batch.max_matmul_rows and self.fused_layers is None:
                 matmuls = list_linear_layers(self.module.base_model)
                 stack.enter_context(split_matmuls(matmuls, batch.max_matmul_rows))
+            if batch.images is not None:
+                stack.enter_context(batch.images.insert_into(get_text_model(self.module)))
             return self._run_layers(batch, wrap)
 
     def _confirm_padding(self, n_rows: int) -> int:
@@ -314,7 +317,7 @@ class PackedRewardModel(nn.Module):
         attend = _add_heartbeat(wrap(attend) if wrap else attend)
         ids_T = upload(batch.input_ids_T.astype(np.int64), device)
         positions_T = upload(batch.position_ids_T.astype(np.int64), device)
-        graph = None if is_training else self.graphs.get(len(ids_T))
+        graph = None if is_training or batch.images else self.graphs.get(len(ids_T))
         if is_training or graph or self.fused_layers is None:
             hidden_TD = (graph or self.compute_hidden)(ids_T, positions_T, attend)
             return hidden_TD.index_select(0, upload(batch.last_token_N, device))
@@ -398,7 +401,7 @@ class PackedRewardModel(nn.Module):
         assert head is not None
         if self.numerics == "reference":
             results = []
-            for hidden_TD, at in zip(self._compute_reference_states(batch), places_N, strict=True):
+            for hidden_TD, at in zip(self.compute_reference_states(batch), places_N, strict=True):
                 results.append(
                     (head(hidden_TD)[at.outputs], self._apply_gate(head, hidden_TD[at.gates]))
                 )
@@ -439,17 +442,21 @@ class PackedRewardModel(nn.Module):
         position = -1 - len(self.trailing_pad_ids)
         rewards_N = [
             self._apply_reference_head(hidden_TD)[position]
-            for hidden_TD in self._compute_reference_states(batch)
+            for hidden_TD in self.compute_reference_states(batch)
         ]
         return torch.stack(rewards_N).float()
 
-    def _compute_reference_states(self, batch: Batch) -> Iterator[Tensor]:
+    def compute_reference_states(self, batch: Batch) -> Iterator[Tensor]:
         """Yield each sequence's hidden states, computed alone with Transformers' attention."""
-        for ids in unpack_sequences(batch):
+        body = self.module.base_model
+        for index, ids in enumerate(unpack_sequences(batch)):
             ids_T = torch.from_numpy(np.concatenate([ids, self.trailing_pad_ids])).to(self.device)
             reset_dynamic_scaling(self.module)
             with _beat_after_each_layer(self.module):
-                hidden = self.module.base_model(input_ids=ids_T[None].long(), use_cache=False)
+                if batch.images is None:
+                    hidden = body(input_ids=ids_T[None].long(), use_cache=False)
+                else:
+                    hidden = batch.images.run(body, index, ids_T[None].long())
             yield hidden.last_hidden_state[0]
 
     def _apply_reference_head(self, hidden_TD: Tensor) -> Tensor:

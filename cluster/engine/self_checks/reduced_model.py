@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from cluster.engine.checkpoint.formats import get_text_model
+from cluster.engine.checkpoint.formats import TOWERS, get_text_model
 from cluster.engine.model.llama_layers import list_kernel_choices
 from cluster.engine.model.merged_linear import PiecewiseUpcastLinear
 from cluster.engine.model.model import PackedRewardModel
@@ -34,7 +34,6 @@ _LIMITS = {
     "window_size": WINDOW,
     "attn_logit_softcapping": TRIAL_SOFTCAP,
 }
-TOWERS = ("visual", "vision_tower", "audio_tower")
 
 
 class SkippedLayer(nn.Module):
