@@ -57,13 +57,12 @@ def to_uri(image):
 
 def turn(role, *parts):
     """Return a message of texts and images, in Transformers' format."""
-    content = [
-        {"type": "text", "text": each}
-        if isinstance(each, str)
-        else {"type": "image", "image": each}
-        for each in parts
-    ]
-    return {"role": role, "content": content}
+    return {"role": role, "content": [*map(_to_part, parts)]}
+
+
+def _to_part(value):
+    is_text = isinstance(value, str) and not value.startswith("data:")
+    return {"type": "text", "text": value} if is_text else {"type": "image", "image": value}
 
 
 def save_seeing_model(folder, family, template=None, is_classifier=False):
