@@ -16,7 +16,15 @@ import numpy as np
 
 from cluster.data.cut_off_turn import drop_cut_off_turn
 from cluster.data.limits import MAX_MESSAGES, LimitChecker, check_message_limits, make_nesting_error
-from cluster.data.media import MEDIA_KEYS, has_media, lift_media, list_sources
+from cluster.data.media import (
+    MEDIA_KEYS,
+    PLACES_KEY,
+    get_places,
+    has_media,
+    lift_media,
+    list_sources,
+)
+from cluster.data.media import PART_SEPARATOR as PART_SEPARATOR
 from cluster.data.sample import Checked as Checked
 from cluster.data.sample import Sample, is_pair, unpack_array, unpack_tensor
 from cluster.data.text.frames import ANY_GENERATION, begins_templated
@@ -30,8 +38,6 @@ from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools, Message, TokenIds
 
 INT32 = np.iinfo(np.int32)
-PART_SEPARATOR = "\n"
-"""The separator between the text parts of a message, as in vLLM."""
 _STANDARD_ROLES = frozenset(("system", "user", "assistant"))
 _ROLE_ALIASES = SHAREGPT_ROLES | {"prompter": "user", "developer": "developer"}
 _ROLE_ALIASES |= dict.fromkeys(("bot", "model", "ai"), "assistant")
@@ -310,6 +316,8 @@ def _check_message(message: Any, index: int) -> Message:
     for key in MEDIA_KEYS:
         if sources := list_sources(fields.get(key)):
             checked[key] = sources  # type: ignore[literal-required]
+    if PLACES_KEY in fields and (places := get_places({**checked, PLACES_KEY: fields[PLACES_KEY]})):
+        checked[PLACES_KEY] = places  # type: ignore[literal-required]
     return checked
 
 

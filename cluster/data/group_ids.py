@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from cluster.data.conversation import Reader
 from cluster.data.converter import get_reading
 from cluster.data.fields import get_named_column, to_builtin
-from cluster.data.media import MEDIA_KEYS, has_media
+from cluster.data.media import MEDIA_KEYS, has_media, without_places
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
 from cluster.errors import InvalidInput
@@ -184,6 +184,8 @@ def _describe(conversations: Sequence[Any], ids: Sequence[GroupId | None]) -> li
         # Responses to one prompt share its objects, which are serialized only for the first.
         key = tuple(id(part) for part in (*messages[:-1], *options) if part)
         if key not in known:
+            if has_media(messages):
+                messages = [*map(without_places, messages)]
             prompt, task = (
                 json.dumps([messages[:end], *(part or None for part in options)], default=str)
                 for end in (-1, count_opening(messages))

@@ -1,4 +1,4 @@
-"""Digests and data URIs of images, and the limits on those that a judge gets.
+"""Digests and data URIs of images, and the limits on those that a model or judge gets.
 
 A digest keeps two prompts that differ only in their media apart, in groups and in recordings. Only
 `ImageEncoder`, which runs in the caller's process, opens a file. Nothing fetches a URL.
@@ -24,7 +24,7 @@ from cluster.errors import IncompleteInput, TooLong
 from cluster.forks import ForkSafeLock
 
 MAX_IMAGES = 32
-"""The most images of one sample that a judge gets."""
+"""The most images of one sample that a model or judge gets."""
 MAX_IMAGE_BYTES = 6 * 2**20
 """The limit on the total size of those images as data URIs, which fits one HTTP request."""
 MAX_PIXELS = 50_000_000
@@ -62,13 +62,13 @@ def check_image_limits(n_images: int, n_bytes: int = 0) -> None:
     """Raise TooLong if a sample's images, or their data URIs, exceed a limit."""
     if n_images > MAX_IMAGES:
         raise TooLong(
-            f"the sample has {n_images} images, over the limit of {MAX_IMAGES} for a judge; send "
-            "fewer"
+            f"the sample has {n_images} images, over the limit of {MAX_IMAGES} for a model or "
+            "judge; send fewer"
         )
     if n_bytes > MAX_IMAGE_BYTES:
         raise TooLong(
             f"the sample's images have more than {MAX_IMAGE_BYTES // 2**20} MiB as data URIs, the "
-            "limit for a judge; scale them down"
+            "limit for a model or judge; scale them down"
         )
 
 
@@ -148,7 +148,7 @@ class ImageEncoder:
                 raise
             except Exception as error:  # Pillow raises many types for a damaged file.
                 raise IncompleteInput(
-                    f"an image of the sample cannot be read for the judge ({error!r:.200}); pass "
+                    f"an image of the sample cannot be read ({error!r:.200}); pass "
                     "a PIL image, an image file's bytes or local path, or a base64 data URI"
                 ) from None
         return self._uris[key][1]
@@ -228,7 +228,7 @@ def _encode_pixels(image: Any, share: int, is_file: bool = False) -> str:
     if image.width * image.height > MAX_PIXELS:
         raise TooLong(
             f"an image has {image.width} x {image.height} pixels, over the limit of {MAX_PIXELS} "
-            "for a judge; scale it down"
+            "for a model or judge; scale it down"
         )
     with _cache_lock:  # Members of a group that arrive together wait for the first.
         image.load()

@@ -3,6 +3,10 @@
 A validated message has its text in `content`, and a list of sources under each of `MEDIA_KEYS` that
 it uses. Every earlier release rejects those keys, so none scores such a message without its media.
 Nothing here reads a source; `images` does.
+
+If its images were parts, `PLACES_KEY` has for each the [start, end] of the text that it replaces:
+the separator between two text parts, or nothing. The key is left out if `image_places` would put
+them there anyway. Only a model reads it, and earlier releases ignore it.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -19,6 +24,11 @@ from cluster.data.sample import Sample
 from cluster.types import JoinedPair, Message
 
 MEDIA_KEYS = ("images", "videos", "audio")
+PLACES_KEY = "image_places"
+PART_SEPARATOR = "\n"
+"""The separator between the text parts of a message, as in vLLM."""
+IMAGE_TAG = "<image>"
+"""What ms-swift, verl and LLaMA-Factory write in the place of an image."""
 PLACEHOLDER = re.compile(
     r"<(?:\|(?:(?:image|video|audio|media)_pad|image(?:_\d{1,3})?|video|audio|IMAGE|VIDEO|AUDIO)\|"
     r"|start_of_image|image_soft_token|IMG_CONTEXT|fake_token_around_image)>"
@@ -28,6 +38,8 @@ WRAPPED_PLACEHOLDER = re.compile(
     rf"(?:<\|vision_start\|>)?(?:{PLACEHOLDER.pattern})+(?:<\|vision_end\|>)?"
 )
 
+_TEXT_KEYS = ("text", "value", "refusal")
+_REMOVED_KEYS = frozenset((*MEDIA_KEYS, PLACES_KEY))
 _FIELD_KEYS = {key: key for key in MEDIA_KEYS} | {"image": "images", "video": "videos"}
 _PART_KEYS = {
     form.format(kind): key
@@ -53,16 +65,70 @@ def lift_media(message: Mapping[str, Any], text_key: str = "content") -> Mapping
         if name in message and (sources := list_sources(lifted.pop(name))):
             found.setdefault(key, []).extend(sources)
     if _is_list(content := message.get(text_key)):
-        texts = []
+        texts: list[Any] = []
+        n_fields = len(found.get("images", ()))
+        n_before: list[int] = []
         for part in list_sources(content):
             kind = part.get("type") if isinstance(part, Mapping) else None
             if isinstance(kind, str) and kind in _PART_KEYS:
                 found.setdefault(_PART_KEYS[kind], []).append(part)
+                if _PART_KEYS[kind] == "images":
+                    n_before.append(len(texts))
             else:
                 texts.append(part)
+        if any(n_before) or (n_before and IMAGE_TAG in str(texts)):
+            lifted[PLACES_KEY] = _compute_places(texts, [0] * n_fields + n_before)
         if len(texts) < len(message[text_key]):
             lifted[text_key] = texts or [{"type": "text", "text": ""}]
     return lifted | found if found else message
+
+
+def _compute_places(texts: Sequence[Any], n_before: Sequence[int]) -> list[list[int]]:
+    """Return the places of images that follow `n_before` of the unvalidated text parts `texts`."""
+    parts = [part if isinstance(part, Mapping) else {} for part in texts]
+    # The parts of the Responses API, and those with a `value`, are joined without a separator.
+    is_separated = any(part.get("type") == "text" and part.get("value") is None for part in parts)
+    gap = len(PART_SEPARATOR) if is_separated else 0
+    gaps = [[0, 0]]
+    for part in parts:
+        text = next((part[key] for key in _TEXT_KEYS if isinstance(part.get(key), str)), "")
+        end = gaps[-1][1] + len(text)
+        gaps.append([end, end + gap])
+    gaps[-1][1] = gaps[-1][0]
+    places = []
+    for n in n_before:
+        places.append(gaps[n])
+        gaps[n] = [gaps[n][1]] * 2  # Only the first image between two texts replaces the separator.
+    return places
+
+
+def get_places(message: Mapping[str, Any]) -> list[list[int]]:
+    """Return the places of the images in a message whose text is joined, or none if they are unfit.
+
+    A place covers at most a separator, so that no caller can hide text from a model with it.
+    """
+    places = message.get(PLACES_KEY)
+    if not isinstance(places, list) or len(places) != len(message.get("images", ())):
+        return []
+    text = message["content"]
+    position = 0
+    for place in places:
+        if not isinstance(place, list) or [*map(type, place)] != [int, int]:
+            return []
+        start, end = place
+        if not position <= start <= end <= len(text) or text[start:end] not in ("", PART_SEPARATOR):
+            return []
+        position = end
+    return places
+
+
+def edit_text(message: Any, edit: Callable[[str], str]) -> Message:
+    """Return a validated message with `edit` applied to its text, and its images still in place."""
+    text = message["content"]
+    edited: Any = {**message, "content": edit(text)}
+    if places := get_places(message):
+        edited[PLACES_KEY] = [[len(edit(text[:at])) for at in place] for place in places]
+    return edited  # type: ignore[no-any-return]
 
 
 def list_sources(value: Any) -> list[Any]:
@@ -88,8 +154,15 @@ def list_images(messages: Iterable[Any]) -> list[Any]:
 
 def without_media(message: Any) -> Message:
     """Return a validated message with only its text."""
-    text: Any = {name: value for name, value in message.items() if name not in MEDIA_KEYS}
+    text: Any = {name: value for name, value in message.items() if name not in _REMOVED_KEYS}
     return text  # type: ignore[no-any-return]
+
+
+def without_places(message: Any) -> Message:
+    """Return a validated message without the places of its images."""
+    if PLACES_KEY in message:
+        message = {name: value for name, value in message.items() if name != PLACES_KEY}
+    return message  # type: ignore[no-any-return]
 
 
 def is_plain_text(conversation: Any, pattern: re.Pattern[str] | None = None) -> bool:
@@ -136,7 +209,20 @@ def copy_media(source: Sequence[Any], target: Sequence[Any]) -> list[Any]:
                 text = WRAPPED_PLACEHOLDER.sub("", copied[at]["content"])
                 sources = [*copied[at].get(key, ()), *message[key]]
                 copied[at] = {**copied[at], "content": text, key: sources}
+    for at, message in enumerate(copied):
+        if "images" in message and message is not target[at]:
+            places = _find_placeholders(target[at]["content"])
+            if not places and is_aligned and source[at - offset]["content"] == message["content"]:
+                places = get_places(source[at - offset])
+            if len(places) == len(message["images"]) and places[-1] != [0, 0]:
+                message[PLACES_KEY] = places
     return copied
+
+
+def _find_placeholders(text: str) -> list[list[int]]:
+    """Return the places of the placeholders of `text`, once they have been removed."""
+    ends = accumulate(map(len, WRAPPED_PLACEHOLDER.split(text)[:-1]))
+    return [[end, end] for end in ends]
 
 
 def get_messages(sample: Sample) -> Sequence[Any]:
@@ -158,7 +244,7 @@ def find_media(sample: Sample) -> Iterator[tuple[int, Mapping[str, Any]]]:
                 yield i, lifted
 
 
-def map_media(sample: Sample, convert: Convert | None) -> Any:
+def map_media(sample: Sample, convert: Convert | None, keeps_places: bool = True) -> Any:
     """Return a sample's conversation with each source converted, or removed if `convert` is None.
 
     A conversation without media is returned as it is.
@@ -171,6 +257,8 @@ def map_media(sample: Sample, convert: Convert | None) -> Any:
         for key in MEDIA_KEYS:
             if convert and key in message:
                 messages[i][key] = [convert(key, source) for source in message[key]]
+        if convert and keeps_places and PLACES_KEY in message:
+            messages[i][PLACES_KEY] = message[PLACES_KEY]
     return replace_messages(sample, messages)
 
 

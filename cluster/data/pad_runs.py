@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 
+from cluster.data.media import edit_text
 from cluster.data.sample import Reading
 from cluster.types import ChatWithTools, Message
 
@@ -55,4 +56,4 @@ def _has_run(message: Message) -> bool:
 def _shorten(message: Message) -> Message:
     if not _has_run(message):
         return message
-    return {**message, "content": shorten_text(message["content"])}
+    return edit_text(message, shorten_text)

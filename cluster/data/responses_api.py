@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from cluster.data.cut_off_turn import make_cut_off_turn
-from cluster.data.media import MEDIA_KEYS, lift_media
+from cluster.data.media import MEDIA_KEYS, PLACES_KEY, lift_media
 from cluster.errors import InvalidInput
 
 ITEM_TYPES = ("reasoning", "function_call", "function_call_output")
@@ -25,7 +25,7 @@ def add_item(messages: list[Any], item: Mapping[str, Any]) -> None:
     if item["type"] == "function_call_output":
         item = lift_media(item, "output")
         result = {"role": "tool", "content": join_text_parts(item.get("output"))}
-        media = {key: item[key] for key in MEDIA_KEYS if key in item}
+        media = {key: item[key] for key in (*MEDIA_KEYS, PLACES_KEY) if key in item}
         messages.append(result | {"tool_call_id": item.get("call_id")} | media)
     elif item["type"] == "reasoning":
         parts = item.get("content") or item.get("summary") or []

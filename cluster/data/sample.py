@@ -118,7 +118,9 @@ class Sample:
 
     def for_another_model(self) -> Sample:
         """Return an unread copy that asks for one reward."""
-        return Sample(self.conversation, self.form, self.body, self.options, size=self.size)
+        return Sample(
+            self.conversation, self.form, self.body, self.options, size=self.size, media=self.media
+        )
 
 
 def with_tools(conversation: Any, tools: Any, template_kwargs: Any) -> Conversation:

@@ -12,7 +12,7 @@ from cluster.data.conversation import append_response, make_user_message, normal
 from cluster.data.cut_off_turn import drop_cut_off_turn, make_cut_off_turn
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.limits import MAX_NESTING, is_too_deep
-from cluster.data.media import MEDIA_KEYS
+from cluster.data.media import MEDIA_KEYS, PLACES_KEY
 from cluster.data.sample import with_tools
 from cluster.data.trainer_messages import MESSAGE_FIELDS, convert_messages
 from cluster.errors import InvalidInput
@@ -156,7 +156,7 @@ def _is_plain_response(message: Message) -> bool:
 def _convert_message(message: Any) -> Message:
     fields: Mapping[str, Any] = message if isinstance(message, Mapping) else {}
     converted: Any = {"role": "", "content": ""}  # a turn may have only reasoning or tool calls
-    for name in MESSAGE_FIELDS:
+    for name in (*MESSAGE_FIELDS, PLACES_KEY):
         value = fields.get(name)
         if value is not None:
             converted[name] = value if name in MEDIA_KEYS else to_builtin(value)

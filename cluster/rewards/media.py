@@ -18,14 +18,17 @@ from cluster.data.conversation import Reader
 from cluster.data.converter import BUILT_IN
 from cluster.data.images import check_image_limits, is_data_uri, unwrap_source
 from cluster.data.media import (
+    IMAGE_TAG,
     PLACEHOLDER,
     ExpandedPair,
+    contains_media,
     find_media,
     get_messages,
     has_media,
     is_plain_text,
     list_images,
     without_media,
+    without_places,
 )
 from cluster.data.pad_runs import shorten_messages
 from cluster.data.response import Response
@@ -42,8 +45,10 @@ logger = logging.getLogger(__name__)
 _IGNORE = "to score the text alone, set `media: ignore` for that entry of `rewards`"
 NO_PIXELS = (
     "the prompt has the placeholder of an image, video or audio, but the trainer did not pass any "
-    f"pixels for the judge; send images as parts of messages, or, {_IGNORE}"
+    f"pixels; send images as parts of messages (in verl, use RewardManager), or, {_IGNORE}"
 )
+_PLACEHOLDER_OR_TAG = re.compile(f"{PLACEHOLDER.pattern}|{IMAGE_TAG}")
+"""What a model that sees takes for a lost image. Some hooks pass nothing but the tag."""
 
 
 def find_media_error(plan: RewardPlan, names: Set[str], sample: Sample) -> RewardError | None:
@@ -78,7 +83,7 @@ def apply_media_setting(
 
 def _unwrap_images(message: Message) -> Message:
     images = [*map(unwrap_source, message.get("images", ()))]
-    return {**message, "images": images} if images else message
+    return {**without_places(message), "images": images} if images else message
 
 
 def _check(
@@ -92,19 +97,20 @@ def _check(
 
     Their images are keys of `uris`, or the data URIs themselves if that is None.
     """
+    config = plan.rewards[name]
+    kind = "judge" if config.judge else "model"
     if name in plan.blind_names and has_media(messages):
-        config = plan.rewards[name]
-        can_see = config.judge and not config.judge.app
+        is_external = config.judge and not config.judge.app
         raise InvalidInput(
-            f"the sample has an image, video or audio, which the "
-            f"{'judge' if config.judge else 'model'} cannot see; {_IGNORE}"
-            + (", or `media: send` to show images to the judge" if can_see else "")
+            f"the sample has an image, video or audio, which the {kind} cannot see with "
+            f"`media: refuse`; {_IGNORE}, or `media: send` to show it images"
+            + ("" if is_external else ", which needs `engine.images`")
         )
     if name not in plan.image_judges:
         return
     if any("videos" in message or "audio" in message for message in messages):
         raise InvalidInput(
-            f"the sample has video or audio, but a judge gets only images; {_IGNORE}"
+            f"the sample has video or audio, but a {kind} gets only images; {_IGNORE}"
         )
     images = list_images(messages)
     check_image_limits(len(images))
@@ -112,13 +118,19 @@ def _check(
     check_image_limits(0, sum(len(uri) for uri in sent if isinstance(uri, str)))
     if not all(map(is_data_uri, sent) if uris is None else sent):
         raise IncompleteInput(
-            "the judge needs the pixels of each image, and the service opens no path or URL; send "
-            "base64 data URIs, or use a hook or client of this release, which encodes them"
+            f"the {kind} needs the pixels of each image, and the service opens no path or URL; "
+            "send base64 data URIs, or use a hook or client of this release, which encodes them"
         )
-    if not images and has_placeholder(sample):
+    pattern = _PLACEHOLDER_OR_TAG if name in plan.image_models else PLACEHOLDER
+    if not images and has_placeholder(sample, pattern):
         raise IncompleteInput(NO_PIXELS)
     if uris is None and messages and is_assistant(messages[-1]) and has_media(messages[-1:]):
         raise InvalidInput(f"the response has an image, which a judge is not shown; {_IGNORE}")
+
+
+def has_lost_images(sample: Sample) -> bool:
+    """Return whether a model that sees would get only the placeholder of a sample's image."""
+    return sample.media is None and has_placeholder(sample, _PLACEHOLDER_OR_TAG)
 
 
 def has_placeholder(sample: Sample, pattern: re.Pattern[str] = PLACEHOLDER) -> bool:
@@ -163,6 +175,7 @@ def list_placeholder_scores(
         if not is_plain_text(conversation, pattern)
         and may_need_media(result)
         and has_placeholder(Sample.of(conversation), pattern)
+        and not contains_media(conversation)
     ]
 
 

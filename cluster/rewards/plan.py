@@ -196,8 +196,13 @@ class RewardPlan:
 
     @cached_property
     def image_judges(self) -> frozenset[str]:
-        """The names of the judges that get a sample's images."""
+        """The names of the judges and models that get a sample's images."""
         return frozenset(name for name, config in self.rewards.items() if config.media == "send")
+
+    @cached_property
+    def image_models(self) -> frozenset[str]:
+        """Those of `image_judges` that run on replicas: models, adapters and hosted judges."""
+        return self.image_judges - (self.function_names - self.hosted_judges.keys())
 
     @cached_property
     def conditions(self) -> dict[str, frozenset[str]]:
@@ -205,7 +210,7 @@ class RewardPlan:
         return {name: frozenset(c.when) for name, c in self.rewards.items() if c.when}
 
     def shows_images(self, names: Iterable[str]) -> bool:
-        """Return whether a judge gets the images of a sample with the rewards `names`."""
+        """Return whether a model or judge gets the images of a sample with the rewards `names`."""
         return bool(self.image_judges and self.image_judges & self.add_conditions(names))
 
     def add_conditions(self, names: Iterable[str]) -> frozenset[str]:

@@ -89,7 +89,8 @@ def test_a_row_in_the_format_of_the_responses_api():
 
     request["input"] = [user([text("input_text", "What is this?"), {"type": "input_image"}])]
     read = Reader(None)(*ask_of(row).conversations).messages[1]
-    assert read == user("What is this?") | {"images": [{"type": "input_image"}]}
+    image = {"images": [{"type": "input_image"}], "image_places": [[len("What is this?")] * 2]}
+    assert read == user("What is this?") | image
 
     request["input"] = [user([text("input_text", "What is this?"), {"type": "input_file"}])]
     with pytest.raises(InvalidInput, match="not of type 'input_file'"):

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, cast
 from cluster.data.conversation import Reader
 from cluster.data.converter import get_reading
 from cluster.data.group_ids import hash_prompt
+from cluster.data.media import map_media
 from cluster.data.response import build_response, split_reasoning
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
@@ -294,10 +295,16 @@ def _make_member(
     sample: Sample, reading: Reading | InvalidInput, fields: Mapping[str, Any], result: ScoreResult
 ) -> Member:
     if isinstance(reading, Reading) and reading.messages and reading.verbatim is None:
-        return Member(reading.chat, None, fields, result)
+        return Member(_drop_places(sample, reading.chat), None, fields, result)
     if sample.is_joined:
         return Member(None, "".join(sample.body), fields, result)
-    return Member(None, sample.conversation, fields, result)
+    return Member(None, _drop_places(sample, sample.conversation), fields, result)
+
+
+def _drop_places(sample: Sample, conversation: Any) -> Any:
+    if sample.media is None:
+        return conversation
+    return map_media(Sample.of(conversation), lambda _, digest: digest, keeps_places=False)
 
 
 def _make_group(selection: str, scored: Sequence[_Scored], keep_text: bool) -> Group:

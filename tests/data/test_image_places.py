@@ -1,0 +1,123 @@
+"""The places of images in a chat's text, on their way from a trainer to a model."""
+
+import json
+
+import pytest
+
+from cluster.config import ClusterConfig
+from cluster.config.loader import parse_config
+from cluster.data.admission import Admission
+from cluster.data.conversation import Reader, check_messages
+from cluster.data.converter import BUILT_IN
+from cluster.data.group_ids import assign_groups
+from cluster.data.image_places import mark_images, mark_images_first
+from cluster.data.media import copy_media
+from cluster.data.pad_runs import shorten_messages
+from cluster.data.response import parse_response
+from cluster.data.sample import Sample
+from cluster.integrations.samples import to_messages
+from cluster.rewards.media import apply_media_setting
+from cluster.rewards.plan import RewardPlan
+from cluster.serving.client.http.request import add_images, serialize_items
+
+URI = "data:image/png;base64,AAAA"
+ANSWER = {"role": "assistant", "content": "Red."}
+PAD = "<|vision_start|><|image_pad|><|vision_end|>"
+
+
+def turn(*parts, kind="text", role="user"):
+    """Return a message with an image for each "@"."""
+    image = {"type": "image_url", "image_url": {"url": URI}}
+    content = [image if part == "@" else {"type": kind, "text": part} for part in parts]
+    return {"role": role, "content": content}
+
+
+def mark(chat):
+    return [each["content"] for each in mark_images(BUILT_IN.read(chat).messages, "@")]
+
+
+def through_hook_and_http(chat):
+    [item] = add_images(serialize_items([to_messages(chat)]))
+    return Admission().admit(json.loads(item)["messages"])
+
+
+@pytest.mark.parametrize("send", [list, through_hook_and_http])
+@pytest.mark.parametrize("kind", ["text", "input_text"])
+@pytest.mark.parametrize(
+    "parts",
+    [
+        ["@"],
+        ["@", "a"],
+        ["a", "@"],
+        ["a\n", "@", "\nb"],
+        ["@", "a", "@", "@", "é😀", "@", "c", "@"],
+        ["", "@", ""],
+        ["@", "an <image> tag"],
+    ],
+)
+def test_parts_keep_their_order_without_a_separator(parts, kind, send):
+    assert mark(send([turn(*parts, kind=kind), ANSWER])) == ["".join(parts), "Red."]
+
+
+def test_adjacent_texts_are_joined_as_in_any_message():
+    assert mark([turn("a", "b", "@", "c"), ANSWER])[0] == "a\nb@c"
+
+
+def test_an_image_without_a_place_and_any_image_of_a_judge_is_first():
+    assert mark([turn("a", "@") | {"images": [URI]}, ANSWER])[0] == "@a@"
+    messages = Reader(None)([turn("a", "@", "b")])
+    assert mark_images_first(messages, "@") == [{"role": "user", "content": "@a\nb"}]
+
+
+def test_the_output_of_a_call_keeps_its_order():
+    output = turn("a", "@", "b", kind="input_text")["content"]
+    item = {"type": "function_call_output", "call_id": "1", "output": output}
+    assert mark([turn("Zoom."), item, ANSWER])[1] == "a@b"
+
+
+@pytest.mark.parametrize(
+    "places",
+    ["x", 1, [1], [[1]], [[0, 2]], [[2, 1]], [[-1, -1]], [[9, 9]], [[1.0, 1.0]], [[1, 1], [1, 1]]],
+)
+def test_a_malformed_place_is_ignored(places):
+    message = {"role": "user", "content": "abc", "images": [URI], "image_places": places}
+    assert mark(Admission().admit([message, ANSWER]))[0] == "@abc"
+
+
+@pytest.mark.parametrize(
+    ("texts", "n_images", "marked"),
+    [
+        (["a<image>b", "c", "d<image>"], 2, ["a@b", "c", "d@"]),
+        (["a<image>b", "c", f"d{PAD}"], 2, ["a@b", "c", "d@"]),
+        (["a<image>b", "<image>", "<image>"], 1, ["a@b", "<image>", "<image>"]),
+        (["a<image>b", "<image>", "d"], 2, ["@@a<image>b", "<image>", "d"]),
+        (["a", "c", "<image>"], 1, ["@a", "c", "<image>"]),
+    ],
+)
+def test_tags_are_places_if_there_is_one_per_image(texts, n_images, marked):
+    roles = ["user", "assistant", "tool"]
+    chat = [{"role": role, "content": text} for role, text in zip(roles, texts, strict=True)]
+    chat[0]["images"] = [URI] * n_images
+    assert mark(chat) == marked
+
+
+def test_places_follow_edits_of_the_text():
+    source = check_messages([turn("a", "@", "b")], allow_media=True)
+    parsed = [{"role": "user", "content": f"Tools. a{PAD}b"}]
+    assert mark(copy_media(source, parsed)) == ["Tools. a@b"]
+
+    padded = check_messages([turn("<|video_pad|>" * 3, "@", "b")], allow_media=True)
+    assert mark(shorten_messages(padded)) == ["<|video_pad|>@b"]
+
+
+def test_rules_judges_and_groups_get_no_places():
+    rewards = {"rule": {"rule": {"exact": {}}}, "judge": {"judge": {"url": "u"}, "media": "send"}}
+    plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
+    sample = Sample.of([turn("a", "@", "b"), ANSWER])
+    response = parse_response(sample)
+    text = {"role": "user", "content": "a\nb"}
+
+    assert apply_media_setting(plan, "rule", sample, response).messages == [text]
+    shown = apply_media_setting(plan, "judge", sample, response)
+    assert shown.messages == [text | {"images": [URI]}]
+    assert assign_groups([[turn("a", "@"), ANSWER], [turn("@", "a"), ANSWER]]) == [0, 0]
