@@ -69,8 +69,8 @@ class RewardConfig(TracksOmitted):
     that a broken reward does not go unnoticed. 1 disables this check."""
     media: Literal["refuse", "ignore", "send"] = "refuse"
     """What a model or judge does with a sample that has images, video or audio. `refuse` gives the
-    sample an error, and `ignore` scores its text alone. `send` shows the images to a judge on a
-    server. Rules and functions always get the text."""
+    sample an error, and `ignore` scores its text alone. `send` shows it the images, for which a
+    model or hosted judge needs `engine.images`. Rules and functions always get the text."""
     kwargs: Mapping[str, Any] | None = None
     """Keyword arguments of the function, or of the class or factory that creates it. For ms-swift
     and slime, they are the attributes of `args`."""

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 
 from cluster.data.converter import BUILT_IN, Reading
 from cluster.data.media import (
+    IMAGE_TAG,
     WRAPPED_PLACEHOLDER,
     contains_media,
     get_messages,
@@ -27,6 +28,7 @@ from cluster.serving.client.media import ClientMedia
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
+    from cluster.types import ModelInfo
 
 _COLUMN_KEYS = {"images": "images", "videos": "videos", "audios": "audio", "audio": "audio"}
 _plans: WeakKeyDictionary[HookService, ClientMedia] = WeakKeyDictionary()
@@ -52,6 +54,22 @@ def fetch_plan(service: HookService) -> RewardPlan | None:
         known = _plans.setdefault(service, ClientMedia())
         known.refresh(fetch)
         return known.plan
+
+
+def takes_images(service: HookService) -> bool:
+    """Return whether a model or judge of a hook's service sees images. This can block."""
+
+    def describe() -> ModelInfo:
+        with service.open_client() as client:
+            return client.model()
+
+    if plan := fetch_plan(service):
+        return bool(plan.image_judges)
+    with _fetching:
+        known = _plans[service]
+        if known.is_known:
+            known.refresh_model(describe)
+        return bool(known.model_sees)
 
 
 def list_routed(plan: RewardPlan, fields: Mapping[str, Any]) -> list[str]:
@@ -80,6 +98,6 @@ def attach_media(sample: Any, media: Media, service: HookService) -> Any:
     message = {**messages[first], **media}
     messages[first] = message
     if isinstance(message["content"], str):
-        message["content"] = WRAPPED_PLACEHOLDER.sub("<image>", message["content"])
+        message["content"] = WRAPPED_PLACEHOLDER.sub(IMAGE_TAG, message["content"])
     chat = replace_messages(held, messages)
     return sample._replace(chat=chat, has_prefill=False) if isinstance(sample, Reading) else chat

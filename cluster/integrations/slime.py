@@ -44,7 +44,7 @@ from cluster.integrations.answer_only import (
 )
 from cluster.integrations.dropped_tags import has_droppable_tags, is_plain_answer
 from cluster.integrations.function_inputs import Offer, offer_to
-from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
+from cluster.integrations.media import Media, attach_media, fetch_plan, select_media, takes_images
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
 from cluster.integrations.readers import Readers
 from cluster.integrations.samples import build_conversation, select_fields
@@ -108,7 +108,7 @@ def reward_func_of(
         client = service or hook_service()
         media = [select_media(getattr(each, "multimodal_inputs", None)) for each in batch]
         plan = await asyncio.to_thread(fetch_plan, client) if any(media) else None
-        shows_images = bool(plan and plan.image_judges)
+        shows_images = any(media) and await asyncio.to_thread(takes_images, client)
 
         def read(sample: Any, own: Media) -> Any:
             chat = _read_sample(args, name, sample, client)
@@ -129,7 +129,7 @@ def reward_func_of(
         if batch is samples and getattr(args, "group_rm", False):
             options["groups"] = [0] * len(batch)
         results = await client.score_async(chats, **options)
-        # Earlier releases scored the text alone, so media that no judge gets is not an error.
+        # Earlier releases scored the text alone, so media that no reward gets is not an error.
         unsent = [r for r, own in zip(results, media, strict=True) if own and may_need_media(r)]
         if unsent and not shows_images:
             log_unseen_media(describe_unseen_media(plan, unsent))

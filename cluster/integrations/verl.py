@@ -223,8 +223,8 @@ def _warn_about_image_tag(service: HookService, scores: Sequence[Score]) -> None
     if is_shown or describe_unseen_media(plan, scores):
         log_unseen_media(
             "a prompt has the tag <image>, <video> or <audio>, but verl passes no media to reward "
-            f"functions, so the reward rates the text alone; {_USE_THE_MANAGER} with a judge that "
-            "has `media: send`, or set `media: ignore` if this is intended"
+            f"functions, so the reward rates the text alone; {_USE_THE_MANAGER} with a reward "
+            "that has `media: send`, or set `media: ignore` if this is intended"
         )
 
 

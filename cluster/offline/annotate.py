@@ -55,6 +55,7 @@ from cluster.offline.scorers import (
     identify_scorer,
     list_mutable_plan_keys,
     plan_record,
+    require_text_engine,
 )
 from cluster.offline.service_watch import ServiceSettings
 from cluster.offline.shards import Shards
@@ -203,6 +204,7 @@ def annotate_file(
         usable_rows(source, lambda row: parse_row(row, columns, groups))
     if app is None:
         config = restore_commit(config or EngineConfig(), read_manifest(folder).get("made_by", {}))
+        require_text_engine(config)
         require_adapter(config, adapter)
         ChatEncoder.load(config)  # Rejects an unusable model before Ray starts.
         config = fetch(config)

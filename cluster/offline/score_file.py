@@ -39,6 +39,7 @@ from cluster.offline.scorers import (
     has_group_rewards,
     identify_scorer,
     keep_late_rows,
+    require_text_engine,
 )
 from cluster.rewards.plan import RewardPlan
 from cluster.types import Conversation, ModelInfo, Score, Stored
@@ -246,6 +247,7 @@ def _load_model(
     from cluster.engine.checkpoint import require_adapter
     from cluster.engine.offline import OfflineScorer  # importing torch takes seconds
 
+    require_text_engine(config)
     require_adapter(config, adapter)
     scorer = OfflineScorer.load(config)
     scorer.on_tokens = on_tokens

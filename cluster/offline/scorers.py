@@ -51,11 +51,21 @@ def scorer(
     return app_scorer(app, patience_s, adapter, settings)
 
 
+def require_text_engine(config: EngineConfig) -> None:
+    """Raise ConfigError if a model that scores a file or a policy's samples is to see images."""
+    if config.images:
+        raise ConfigError(
+            "engine.images is set, but files and training runs are scored only as text; remove "
+            "the setting, and score samples with images through a service or with OfflineScorer"
+        )
+
+
 def engine_scorer(config: EngineConfig, adapter: str = "") -> Scorer:
     """Load an engine in this process. Raises ModelRefused or ConfigError, like `Engine.load`."""
     from cluster.engine.checkpoint import require_adapter
     from cluster.engine.offline import OfflineScorer
 
+    require_text_engine(config)
     require_adapter(config, adapter)
     return partial(OfflineScorer.load(config).score, adapter=adapter)
 

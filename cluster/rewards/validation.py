@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from importlib.util import find_spec
 
 from cluster.config import ClusterConfig, RewardConfig, TotalConfig
+from cluster.config.judges import OWN_APP
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.errors import ConfigError
 from cluster.rewards.conditions import find_condition_problems
@@ -39,6 +40,12 @@ def find_reward_problems(config: ClusterConfig) -> Iterator[str]:
     for name, reward in config.rewards.items():
         if reward.model and engine.head == "judge":
             yield f"rewards.{name}: {JUDGE_AS_REWARD_MESSAGE}"
+        is_local = name in plan.local_models or plan.hosted_judges.get(name) == OWN_APP
+        if is_local and reward.media == "send" and not engine.images:
+            yield (
+                f"rewards.{name}: `media: send` needs a model that sees images; set engine.images "
+                "to true, or use `media: ignore`"
+            )
     if not needs_model(config) and (
         engine.model != ClusterConfig().engine.model or engine.adapters
     ):
@@ -77,8 +84,14 @@ def _find_reward_problems(name: str, config: RewardConfig) -> Iterator[str]:
         actual = " and ".join(given) or "none"
         yield f"exactly one of {', '.join(SOURCES)} must be set, got {actual}"
     yield from _find_clip_problems(config.clip)
-    if config.media == "send" and (config.judge is None or config.judge.app):
-        yield "`media: send` applies only to a judge on a server (judge.url); use `media: ignore`"
+    if config.media == "send" and (config.rule or config.call):
+        yield "`media: send` applies only to a model or judge, and this gets the text; remove it"
+    is_untemplated = config.judge and config.judge.app and not config.judge.chat_template
+    if config.media == "send" and is_untemplated:
+        yield (
+            "`media: send` needs judge.chat_template, because that template places the images; "
+            "set it to true, or use `media: ignore`"
+        )
     if config.rule is not None:
         try:
             # Only the service needs these packages, and a group rule has no settings to check.

@@ -88,6 +88,8 @@ class CallOptions:
         patience: The limit of a call without a deadline.
         is_merged: Whether the samples belong to several calls, each of which returns by itself.
         calls: The number of each sample's call. If it is empty, each sample is a call.
+        bypasses_rewards: Whether the model's score is the result, so that no `media` setting
+            applies. The service sets this.
     """
 
     priority: int = 0
@@ -108,6 +110,7 @@ class CallOptions:
     patience: Patience = field(default_factory=Patience)
     is_merged: bool = False
     calls: Sequence[int] = ()
+    bypasses_rewards: bool = False
 
     def select(self, indices: Sequence[int]) -> CallOptions:
         """Return the options of a call with only the samples at `indices`."""

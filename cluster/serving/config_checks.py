@@ -35,6 +35,8 @@ _NOT_WITH_VLLM = {
     "label": "serves only models with one output",
     "activation": "returns only raw logits",
     "quantization": "does not quantize at load, but serves quantized checkpoints",
+    "images": "reads only text",
+    "image_processor": "reads only text",
     "verify_at_start": "makes its own comparison with Transformers",
 }
 

@@ -161,10 +161,29 @@ def test_a_judge_is_not_asked_about_what_it_would_miss(media, chat, cause):
     assert not requests
 
 
-@pytest.mark.parametrize("reward", [{"model": True}, {"judge": {"app": "other"}}, {"call": "a:b"}])
-def test_only_an_external_judge_can_be_sent_images(reward):
-    config = parse_config(ClusterConfig, {"rewards": {"r": reward | {"media": "send"}}})
-    assert any("`media: send` applies only" in each for each in find_reward_problems(config))
+def list_media_problems(reward, **engine):
+    settings = {"engine": engine, "rewards": {"r": reward | {"media": "send"}}}
+    problems = find_reward_problems(parse_config(ClusterConfig, settings))
+    return [each for each in problems if "`media: send`" in each]
+
+
+@pytest.mark.parametrize("reward", [{"model": True}, {"adapter": "a"}, {"judge": {"app": "self"}}])
+def test_only_a_model_that_sees_can_be_sent_images(reward):
+    [problem] = list_media_problems(reward)
+    assert "set engine.images" in problem
+    assert not list_media_problems(reward, images=True)
+
+
+@pytest.mark.parametrize("reward", [{"app": "other"}, {"judge": {"app": "other"}}])
+def test_another_application_has_its_own_engine_settings(reward):
+    assert not list_media_problems(reward)
+
+
+@pytest.mark.parametrize(
+    "reward", [{"call": "a:b"}, {"judge": {"app": "self", "chat_template": False}}]
+)
+def test_what_reads_only_text_cannot_be_sent_images(reward):
+    assert list_media_problems(reward, images=True)
 
 
 def test_admitted_samples_keep_only_digests():

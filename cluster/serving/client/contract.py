@@ -108,7 +108,7 @@ class Client(ABC):
             phase=phase,
             trainer_rewards=trainer_rewards,
         )
-        items = self._media.prepare(self.reward_plan, items, options)
+        items = self._media.prepare(self.reward_plan, self.model, items, options)
         _check_grouping(items, options)
         results = self._score(items, options)
         self._media.warn_if_unseen(self.reward_plan, items, results)
@@ -147,7 +147,7 @@ class Client(ABC):
             adapter=adapter,
             per_turn=per_turn,
         )
-        items = self._media.prepare(self.reward_plan, items, options)
+        items = self._media.prepare(self.reward_plan, self.model, items, options)
         return self._padding.watch(items, self._stream(items, options))
 
     @cached_property
@@ -280,11 +280,11 @@ class AsyncClient(ABC):
         if merger.accepts(items, options):
             items, options = snapshot_call(items, options)
             if uses_groups(options.transforms):
-                prepared = await self._media.prepare(self.reward_plan, items, options)
+                prepared = await self._media.prepare(self.reward_plan, self.model, items, options)
                 _check_grouping(prepared, options)
             results = await merger.score(items, options)
         else:
-            items = await self._media.prepare(self.reward_plan, items, options)
+            items = await self._media.prepare(self.reward_plan, self.model, items, options)
             _check_grouping(items, options)
             results = await self._score(items, options)
         await self._media.warn_if_unseen(self.reward_plan, items, results)
@@ -320,12 +320,14 @@ class AsyncClient(ABC):
     async def _send_alone(
         self, items: list[Conversation], options: CallOptions
     ) -> list[ScoreResult]:
-        items = await self._media.prepare(self.reward_plan, items, options)
+        items = await self._media.prepare(self.reward_plan, self.model, items, options)
         return await self._score(items, options)
 
     async def _send_merged(self, calls: MergedCalls) -> None:
         # The responses to one prompt have the same images, which are thus encoded once.
-        calls.items = await self._media.prepare(self.reward_plan, calls.items, calls.options)
+        calls.items = await self._media.prepare(
+            self.reward_plan, self.model, calls.items, calls.options
+        )
         await self._score_merged(calls)
 
     def _can_merge(self, items: list[Conversation], options: CallOptions) -> bool:
@@ -339,7 +341,7 @@ class AsyncClient(ABC):
     async def _prepare_and_stream(
         self, items: list[Conversation], options: CallOptions
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
-        items = await self._media.prepare(self.reward_plan, items, options)
+        items = await self._media.prepare(self.reward_plan, self.model, items, options)
         async with aclosing(self._stream(items, options)) as results:
             async for i, result in results:
                 self._padding.warn([items[i]], [result])

@@ -32,7 +32,7 @@ class TextPart(BaseModel):
 
 
 class MediaPart(BaseModel):
-    """An image, video or audio. Only a judge with `media: send` sees an image, which must be a data
+    """An image, video or audio. A model or judge that is to see an image needs it as a data
     URI in `image_url.url`. The service opens no path or URL."""
 
     type: Literal[

@@ -13,7 +13,10 @@ from fastapi import Request, Response
 
 from cluster.config import HttpConfig
 from cluster.data.failures import CircuitBreaker
+from cluster.data.images import ImageTable
+from cluster.data.media import contains_media
 from cluster.data.results import valid_items, with_errors
+from cluster.data.sample import Sample
 from cluster.data.transforms import add_transformed_rewards
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, NotReady, RewardError
@@ -303,10 +306,14 @@ def tokenize_conversations(
     encoder: ChatEncoder, conversations: Sequence[Conversation], max_tokens: int
 ) -> list[TokenizedChat | RewardError]:
     """Tokenize conversations. Raises TooLong if their total exceeds `max_tokens`."""
+    images = ImageTable()  # A request may name an image that it has sent earlier by its digest.
+    items: list[Any] = [
+        images.reduce(Sample.of(each)) if contains_media(each) else each for each in conversations
+    ]
     tokens = CallTokens(max_tokens)
     results: list[TokenizedChat | RewardError] = []
-    for start in range(0, len(conversations), ENCODE_BATCH_SIZE):
-        for encoding in encoder.encode_all(conversations[start : start + ENCODE_BATCH_SIZE]):
+    for start in range(0, len(items), ENCODE_BATCH_SIZE):
+        for encoding in encoder.encode_all(items[start : start + ENCODE_BATCH_SIZE]):
             if isinstance(encoding, RewardError):
                 results.append(encoding.at(len(results)))
             else:
@@ -316,6 +323,6 @@ def tokenize_conversations(
 
 
 def _describe_tokens(encoder: ChatEncoder, encoding: Encoding) -> TokenizedChat:
-    ids = encoding.input_ids.tolist()
+    ids = encoding.vocabulary_ids.tolist()
     texts = encoder.decode_tokens(ids)
     return TokenizedChat(ids, texts, encoding.prompt_len, encoding.n_bos, encoding.truncated)

@@ -79,10 +79,13 @@ class ComponentFetcher:
                 )
 
         async def fetch_model(name: str, app: str | None, adapter: str) -> None:
+            sees = name in plan.image_models
+            asked = {
+                i: Sample.of(q.conversation) for i, q in enumerate(questions) if name in q.names
+            }
             subset = {
-                i: to_text_sample(Sample.of(q.conversation)).for_another_model()
-                for i, q in enumerate(questions)
-                if name in q.names
+                i: (sample if sees else to_text_sample(sample)).for_another_model()
+                for i, sample in asked.items()
             }
             call = CallOptions(
                 options.priority,

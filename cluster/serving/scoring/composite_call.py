@@ -130,7 +130,7 @@ class CompositeCall:
             model_input = {}
             for i, conversation in arrived.items():
                 sample = self._samples.get(i) or self._add_sample(i, conversation)
-                model_input[i] = to_text_sample(conversation) if sample.uses_model else _SKIP_MODEL
+                model_input[i] = self._to_model_input(sample, conversation)
                 needed = select(tuple(sample.weights))
                 if needed:
                     questions[i] = Question(conversation, self._get_fields(i), needed)
@@ -306,6 +306,15 @@ class CompositeCall:
                 sample = _Partial({}, base=InvalidInput(_NO_TURN_REWARDS))
         self._samples[i] = sample
         return sample
+
+    def _to_model_input(self, sample: _Partial, conversation: Sample) -> Sample | RewardError:
+        if not sample.uses_model:
+            return _SKIP_MODEL
+        if conversation.media:
+            seeing = self._plan.primary_names & self._plan.image_models
+            if not seeing.isdisjoint(sample.weights):
+                return conversation
+        return to_text_sample(conversation)
 
     def _get_inputs(self, indices: Iterable[int]) -> list[Sample]:
         inputs = (self._samples[i].input for i in indices)

@@ -41,7 +41,9 @@ class PlannedCall(NamedTuple):
         """The options for the reward model."""
         default_adapter = "" if self.plan is None else self.plan.adapter
         adapter = self.options.adapter or default_adapter
-        return replace(self.options, adapter=adapter, transforms=())
+        return replace(
+            self.options, adapter=adapter, transforms=(), bypasses_rewards=not self.composite
+        )
 
     @property
     def model_name(self) -> str:

@@ -119,6 +119,11 @@ class ServedEncoder:
         return bool(self._encoders) and self._current.engine.answer_only
 
     @property
+    def sees_images(self) -> bool:
+        """Whether a tokenizer is cached, and was loaded with `engine.images`."""
+        return bool(self._encoders) and self._current.engine.images
+
+    @property
     def _current(self) -> _LoadedEncoder:
         return next(reversed(self._encoders.values()))
 

@@ -20,10 +20,12 @@ from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import (
     DeadlineExceeded,
     EncoderChanged,
+    IncompleteInput,
     RevisionChanged,
     RewardError,
     UnknownAdapter,
 )
+from cluster.rewards.media import NO_PIXELS, has_lost_images
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.batching.waits import MODEL, waits
 from cluster.serving.calls import CallOptions, CallTokens, ScoreResult
@@ -32,7 +34,12 @@ from cluster.serving.retry import compute_backoff_s
 from cluster.serving.scoring.rescoring import RescoreBackoff
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.scoring.window_slots import WindowSlots
-from cluster.serving.scoring.windows import get_size, is_small, run_in_window_thread
+from cluster.serving.scoring.windows import (
+    count_image_bytes,
+    get_size,
+    is_small,
+    run_in_window_thread,
+)
 from cluster.types import Encoding, Score
 
 EmitResult = Callable[[int, ScoreResult], object]
@@ -43,6 +50,8 @@ WINDOWS_PER_PRIORITY = 1000
 priority has a separate limit, so that low priorities cannot delay high ones."""
 SLOT_CHARS = 64_000
 """A larger window counts as several, so that a backlog waits as text, and not also as token ids."""
+SLOT_IMAGE_BYTES = 2**19
+"""The same for a window's images, which would otherwise also wait as decoded files."""
 
 
 class WindowScorer:
@@ -80,10 +89,13 @@ class WindowScorer:
 
         # HTTP requests have a token limit, and a full queue must reject them, not hold them here.
         size = sum(map(get_size, window.values())) if tokens.limit is None else 0
+        n_slots = size // SLOT_CHARS
+        if tokens.limit is None and self.encoder.sees_images:
+            n_slots += count_image_bytes(window.values()) // SLOT_IMAGE_BYTES
         stage = self._batcher.app, MODEL
         async with (
             waits.watch([stage], options.patience.get_seconds(stage)),
-            self._acquire_slots(options, max(1, size // SLOT_CHARS)),
+            self._acquire_slots(options, max(1, n_slots)),
         ):
             await self._score(dict(window), options, emit_checked, stream, tokens)
 
@@ -105,6 +117,9 @@ class WindowScorer:
             may_be_rejected = tokens.limit is not None and not options.wait
             encode = _encode_once if may_be_rejected else _encode
             encoded = await encode(encoder, pending, options, count)
+            if options.bypasses_rewards and self.encoder.sees_images:
+                lost = [i for i, sample in pending.items() if has_lost_images(sample)]
+                encoded |= {i: IncompleteInput(NO_PIXELS) for i in lost}
             rejected = {i: e for i, e in encoded.items() if isinstance(e, RewardError)}
             if rejected and not await self.encoder.is_current(encoder, deadline):
                 encoder = await self.encoder.get(deadline)

@@ -26,6 +26,7 @@ from cluster.data.reward_log import RewardLog
 from cluster.data.text.frames import begins_templated
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.rewards.media import log_unseen_media
+from cluster.rewards.plan import RewardPlan
 from cluster.serving.http.api_keys import Credentials, require_key
 from cluster.serving.http.dialects.endpoint import (
     Body,
@@ -178,11 +179,30 @@ async def handle_dialect_request(
         query, items=items, adapter=parsed.adapter, model=parsed.model, phase=parsed.phase
     )
     results = await service.score(query)
+    _refuse_images(service.scorer.plan, query.samples, results)
     log_unseen_media(service.check_unseen_media(query, results))  # These APIs have no warnings.
     rewards = _extract_rewards(results, service.config.reward_for_failed, service.breaker)
     if n_failed := sum(isinstance(result, RewardError) for result in results):
         service.metrics.record_substitutions("reward", n_failed)
     return _render_response(endpoint, parsed, results, rewards, request_id, service.activated)
+
+
+def _refuse_images(
+    plan: RewardPlan | None, samples: Sequence[Any], results: Sequence[Score | RewardError]
+) -> None:
+    """Raise InvalidInput if a model has seen images, for which these APIs have unread options.
+
+    Only the results tell which rewards a sample had.
+    """
+    seeing = plan.image_models if plan else frozenset()
+    for sample, result in zip(samples, results, strict=True):
+        if not (isinstance(result, Score) and sample.media):
+            continue
+        if not result.components or not seeing.isdisjoint(result.components):
+            raise InvalidInput(
+                "the compatible APIs do not support images for a reward model or hosted judge; "
+                "send the conversation to /v1/score"
+            )
 
 
 def _extract_rewards(
