@@ -21,7 +21,12 @@ from cluster.engine.kernels import Kernels, eager, load_kernels
 from cluster.engine.model.llama_layers import build_fused_layers
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.packing import pack
-from cluster.engine.self_checks.reduced_model import copy_to_float32, is_half_only, limit_layers
+from cluster.engine.self_checks.reduced_model import (
+    copy_to_float32,
+    is_half_only,
+    limit_layers,
+    remove_towers,
+)
 from cluster.engine.self_checks.trials import (
     MAX_RELATIVE_ERROR,
     MIN_SHARED_TOKENS,
@@ -46,7 +51,7 @@ Transformers layers, plus at most this much."""
 def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = None) -> bool:
     """Return whether the fused layers with `kernels` are as accurate as the Transformers layers."""
     reduced = copy_to_float32(model.module)
-    with limit_layers(model.module):
+    with limit_layers(model.module), remove_towers(model.module):
         originals = list(model.module.parameters())
     chats = build_trial_chats(reduced.config, CHAT_TOKENS)
     batch = pack(chats, model.numerics, MIN_SHARED_TOKENS)

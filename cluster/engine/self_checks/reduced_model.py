@@ -51,7 +51,7 @@ def copy_to_float32(module: Any) -> Any:
     token embeddings, and the matrices of a model that the fused layers support.
     """
     n_first = count_trial_layers(module)
-    with limit_layers(module), _remove_towers(module):
+    with limit_layers(module), remove_towers(module):
         tables, matrices = _list_shared_layers(module)
         memo: dict[int, Any] = {id(layer.weight): _share(layer.weight.data) for layer in matrices}
         memo |= {id(layer.weight): _share(layer.weight.data[:1].float()) for layer in tables}
@@ -98,7 +98,7 @@ def _list_shared_layers(module: Any) -> tuple[list[Any], list[Any]]:
 
 
 @contextmanager
-def _remove_towers(module: Any) -> Iterator[None]:
+def remove_towers(module: Any) -> Iterator[None]:
     """Temporarily remove the encoders of images and audio, which chats of text never run."""
     body = module.base_model
     towers = {name: part for name, part in body.named_children() if name in TOWERS}
