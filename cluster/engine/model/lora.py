@@ -72,6 +72,15 @@ def get_base_layer(projection: Any) -> Any:
     return projection.base_layer if _is_from_peft(projection) else projection
 
 
+def run_projection(projection: Any, x: Tensor) -> Tensor:
+    """Run a linear layer that may have a plain adapter, with PEFT's bits but fewer temporaries."""
+    out: Tensor = get_base_layer(projection)(x)
+    if _is_from_peft(projection):
+        update = projection.lora_B[ADAPTER](projection.lora_A[ADAPTER](x))
+        out += update.mul_(projection.scaling[ADAPTER])
+    return out
+
+
 def add_lora(base: Matmul, projections: Sequence[Any]) -> Matmul | LoraLinear:
     """Return `base`, the merged base layers of `projections`, with their adapter, if any."""
     return LoraLinear(base, projections) if any(map(_is_from_peft, projections)) else base

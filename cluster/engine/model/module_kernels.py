@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from cluster.engine.checkpoint.formats import get_text_model
 from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.kernels import ModuleOps, cpu, gpu
+from cluster.engine.model.lora import run_projection
 from cluster.engine.padding import replace_forwards
 
 Forward = Callable[[Tensor], Tensor]
@@ -146,12 +147,11 @@ def _run_norm(ops: ModuleOps, norm: Any, offset: float, x: Tensor) -> Tensor:
 
 
 def _run_mlp(ops: ModuleOps, mlp: Any, is_gelu: bool, x: Tensor) -> Tensor:
-    gate = mlp.gate_proj(x)
-    up = mlp.up_proj(x)
+    gate = run_projection(mlp.gate_proj, x)
+    up = run_projection(mlp.up_proj, x)
     ops.gate_mul(gate.view(-1, gate.shape[-1]), up.view(-1, up.shape[-1]), is_gelu)
     del up
-    out: Tensor = mlp.down_proj(gate)
-    return out
+    return run_projection(mlp.down_proj, gate)
 
 
 def _view_rows(x: Tensor) -> Tensor:

@@ -126,7 +126,9 @@ def test_bfloat16_is_batch_invariant_and_as_accurate_as_transformers(tmp_path, f
 @pytest.mark.parametrize("family", ["gemma3", "qwen3_5"])
 def test_an_adapter_on_a_running_base_matches_peft_with_the_kernels(family, tmp_path, kernel_calls):
     folder = save(tmp_path / "base", family)
-    settings = LoraConfig(task_type="SEQ_CLS", target_modules="all-linear", init_lora_weights=False)
+    settings = LoraConfig(
+        task_type="SEQ_CLS", target_modules="all-linear", init_lora_weights=False, lora_alpha=5
+    )
     torch.manual_seed(0)
     peft = get_peft_model(AutoModelForSequenceClassification.from_pretrained(folder), settings)
     peft.eval().save_pretrained(tmp_path)
@@ -161,6 +163,21 @@ def test_new_weights_give_the_rewards_of_a_fresh_load_also_after_sleep(tmp_path,
     engine.sleep()
     engine.wake()
     assert rewards(engine, CHATS) == expected
+
+
+@pytest.mark.slow
+def test_an_adapter_with_the_kernels_is_invariant_and_accurate_in_bfloat16(gemma, tmp_path):
+    adapter = save_adapter(tmp_path, gemma, task_type="SEQ_CLS", target_modules="all-linear")
+    many = unrelated(*range(20, 120, 4))
+    settings = BFLOAT16 | {"head_dtype": "float32"}
+    exact = np.array(rewards(load_engine(adapter, **settings | {"compute": "float32"}), many))
+    without_kernels = rewards(load_engine(adapter, layers="model", **settings), many)
+    engine = load_engine(adapter, **settings)
+    together = rewards(engine, many)
+
+    assert engine.info.execution_plan.startswith(BOTH)
+    assert together == alone(engine, many)
+    assert np.abs(together - exact).max() <= 2 * np.abs(without_kernels - exact).max()
 
 
 @pytest.mark.thorough
