@@ -330,6 +330,7 @@ class ModelInfo(Stored):
             `label` and `activation`) as `name=value` pairs, or "" if none is set.
         answer_only: The `engine.answer_only` setting, or None if it is not reported.
         adapter_plans: The `execution_plan` of each loaded adapter, by name, if it is reported.
+        images: The `engine.images` setting.
     """
 
     model: str
@@ -355,6 +356,7 @@ class ModelInfo(Stored):
     head_settings: str = ""
     answer_only: bool | None = None
     adapter_plans: Mapping[str, str] = field(default_factory=dict, hash=False)
+    images: bool = False
 
     def source(self, adapter: str = "") -> tuple[str, str]:
         """Return the `model` and `revision` values for a `Score`.

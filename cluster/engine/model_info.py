@@ -65,6 +65,7 @@ def describe_model(
         fallbacks=list_device_fallbacks(config.device),
         head_settings=describe_head_settings(config),
         answer_only=config.answer_only,
+        images=config.images,
     )
 
 
