@@ -105,6 +105,15 @@ TRITON_KERNELS = {
 }
 
 
+def is_sized_by_values(name, args):
+    """Return whether a CUDA operator would read its output's size from a kernel's result."""
+    if name == "aten::index":
+        return args[0].is_cuda and any(x is not None and x.dtype is torch.bool for x in args[1])
+    if name == "aten::repeat_interleave":
+        return args[0].is_cuda and not any(isinstance(x, int) for x in args[1:2])
+    return name in ("aten::nonzero", "aten::unique_consecutive") and args[0].is_cuda
+
+
 class Values(TorchDispatchMode):
     """Computes each CUDA operator of this thread, or records it while a graph is captured."""
 
@@ -122,6 +131,9 @@ class Values(TorchDispatchMode):
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         kwargs = kwargs or {}
         name = operator._schema.name
+        if is_sized_by_values(name, args):
+            with torch.inference_mode():
+                return tree_map(torch.Tensor.cuda, operator(*tree_map(on_host, args), **kwargs))
         result = operator(*args, **kwargs)
         inputs = [x for x in tree_leaves((args, kwargs)) if isinstance(x, torch.Tensor)]
         outputs = [x for x in tree_leaves(result) if isinstance(x, torch.Tensor)]
