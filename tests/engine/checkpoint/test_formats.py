@@ -234,7 +234,7 @@ UNSUPPORTED = {
         folder, quantization_config={"quant_method": "gptq", "bits": 4}
     ),
     "encoder-decoder models are not supported": transformers.T5Config().save_pretrained,
-    "no text classifier for this vision model": transformers.Qwen2_5_VLConfig().save_pretrained,
+    "no text classifier for this vision model": transformers.LlavaConfig().save_pretrained,
     "lacks model.layers.2": lambda folder: edit_config(folder, num_hidden_layers=3),
 }
 
