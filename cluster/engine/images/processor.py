@@ -153,7 +153,13 @@ def _load_backend(config: EngineConfig, is_tiled: bool) -> Any:
             "the model that it was trained from"
         )
     kind = getattr(transformers, f"{'Idefics3' if is_tiled else 'Qwen2VL'}ImageProcessorPil")
-    allowed = kind.valid_kwargs.__annotations__.keys() - _FIXED_SETTINGS
+    try:
+        allowed = kind.valid_kwargs.__annotations__.keys() - _FIXED_SETTINGS
+    except ImportError:
+        raise ModelRefused(
+            "this version of Transformers cannot process images with Pillow alone; run: pip "
+            "install --upgrade transformers"
+        ) from None
     if unknown := sorted(config.image_processor.keys() - allowed):
         raise ModelRefused(
             f"image_processor cannot set {unknown[0]!r} for {config.model!r}; use any of "

@@ -252,3 +252,5 @@ def register_classifier(config: Any) -> None:
     )
     # Transformers needs `exist_ok` to register a class for one of its built-in configs.
     AutoModelForSequenceClassification.register(config_class, classifier, exist_ok=True)
+    if config_class not in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:  # Version 5.18 ignores it.
+        vars(MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING)["_extra_content"][config_class] = classifier
