@@ -500,6 +500,33 @@ def rules(samples: int, rounds: int, json_file: Path | None) -> None:
     _print_result(bench_rules(samples, rounds, _log), json_file)
 
 
+@bench.command()
+@click.option(
+    "--model",
+    default="HuggingFaceTB/SmolVLM-256M-Instruct",
+    show_default=True,
+    help="SmolVLM checkpoint to benchmark: a Hub name or a folder.",
+)
+@click.option(
+    "--device",
+    default="auto",
+    show_default=True,
+    help="Device to run the model on: auto, cpu, cuda or cuda:N.",
+)
+@_rounds_option(3)
+@json_option
+def images(model: str, device: str, rounds: int, json_file: Path | None) -> None:
+    """Compare the engine with plain Transformers on a group of eight chats about one image.
+
+    Requires Pillow. SmolVLM judges eight captions of a drawing in float32, without image splitting.
+    Transformers uses SDPA, and scores one chat at a time. With one thread on a CPU
+    (OMP_NUM_THREADS=1), the command measures CPU time.
+    """
+    from cluster.lab.bench.images import bench_images
+
+    _print_result(bench_images(model, device, rounds, _log), json_file)
+
+
 def _log(text: str) -> None:
     text_console(stderr=True).print(text)
 

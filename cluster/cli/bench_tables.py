@@ -113,6 +113,17 @@ def _render_family(result: Result) -> View:
             yield line
 
 
+def _render_images(result: Result) -> View:
+    """Yield each candidate's time for a group, and the ratio of the two."""
+    yield _describe_machine(result)
+    yield "{model} in float32: {execution_plan}".format_map(result)
+    times = ((name, f"{seconds:.2f}") for name, seconds in result["seconds"].items())
+    yield table("8 chats about one image", ["candidate"], [result["clock"]], times)
+    rounds = ", ".join(f"{ratio:.3f}" for ratio in result["ratios"])
+    yield f"Time ratio, engine / Transformers: {result['ratio']:.3f} (rounds: {rounds})"
+    yield f"The probabilities differ by at most {result['largest_difference']:.2g}."
+
+
 def _render_rules(result: Result) -> View:
     """Yield the report of the benchmark of rule-based rewards, such as math answer checks.
 
@@ -368,6 +379,7 @@ VIEWS: dict[str, Callable[[Result], View]] = {
     "engine": _render_engine,
     "checkpoint": _render_checkpoint,
     "family": _render_family,
+    "images": _render_images,
     "heads": _render_heads,
     "rules": _render_rules,
     "count": _render_count,

@@ -14,6 +14,7 @@ import pytest
 import ray
 from click.testing import CliRunner
 from support.scoring import unrelated
+from support.seeing import VALUE_HEAD, save_seeing_model
 
 from cluster import Score
 from cluster.cli import main
@@ -42,6 +43,10 @@ def check_figures(report):
             [rate] = row["rounds"][pair["subject"]]
             [baseline] = row["rounds"][pair["baseline"]]
             assert pair["ratio"] == pytest.approx(rate / baseline)
+    elif report["bench"] == "images":
+        [ours], [baseline] = report["rounds"].values()
+        assert report["ratio"] == pytest.approx(ours / baseline)
+        assert report["largest_difference"] < 1e-4
     elif report["bench"] == "count":
         for row in report["rows"]:
             assert row["tokens_per_s"] == pytest.approx(row["tokens"] / row["seconds"])
@@ -115,6 +120,13 @@ def test_each_published_shape_is_packed(bench, tmp_path, shape):
     assert "engine / layers: model" in output
     plans = json.loads((tmp_path / "out").read_text())["candidates"]
     assert all("prefix sharing" in plan for plan in plans.values())
+
+
+@pytest.mark.slow
+def test_the_image_benchmark_compares_equal_verdicts(bench, tmp_path):
+    model = save_seeing_model(tmp_path / "model", "idefics3")
+    (model / VALUE_HEAD).unlink()
+    assert "engine / Transformers" in bench(f"images --model={model} --device=cpu --rounds=1")
 
 
 FAKE_VLLM = """
