@@ -51,12 +51,12 @@ def _read_prefill(converter: Converter, parser: TemplateParser, prompt: str) -> 
 
 
 def _ends_with_question(parser: TemplateParser, text: str, messages: Any) -> bool:
-    """Return whether `text` ends with the last user message, and with no earlier one."""
+    """Return whether `text` ends with the last message, a user's, and with no earlier one."""
     checked = check_messages(messages, allow_media=True)
     questions = [each["content"].strip() for each in checked if each["role"] == "user"]
     before = text.removesuffix(parser.markup.header).rstrip()
     matches = [before.endswith(question) for question in questions]
-    return any(matches[-1:]) and not any(matches[:-1])
+    return checked[-1]["role"] == "user" and matches[-1] and not any(matches[:-1])
 
 
 def _drop_earlier_text(parser: TemplateParser, prefill: str) -> str:

@@ -36,10 +36,10 @@ def read(monkeypatch):
 
     monkeypatch.setattr(HookService, "score_async", record)
 
-    async def run(manager, tokenizer, prompt_ids, response=SAID):
+    async def run(manager, tokenizer, prompt_ids, response=SAID, messages=CHAT):
         ids = tokenizer.encode(response)
         batch = {"prompts": torch.tensor(prompt_ids), "responses": torch.tensor(ids)}
-        row = {"raw_prompt": CHAT, "prompt_len": len(prompt_ids), "response_len": len(ids)}
+        row = {"raw_prompt": messages, "prompt_len": len(prompt_ids), "response_len": len(ids)}
         item = SimpleNamespace(batch=batch, non_tensor_batch=row | {"__num_turns__": 2})
         await manager.run_single([item])
         reading = sent.pop()
@@ -78,6 +78,14 @@ async def test_a_cut_adds_nothing_to_the_response(read, name, tools):
         *earlier, last = chat.messages
         assert earlier == CHAT, (side, limit)
         assert last["content"].removeprefix("<think>").lstrip() == SAID, (side, limit)
+
+
+async def test_an_answer_before_a_final_tool_result_is_no_prefill(read):
+    tokenizer = make_tokenizer("qwen2_5")
+    messages = [*CHAT[:2], {"role": "tool", "content": "12"}]
+    ids = tokenizer.encode(render(tokenizer).partition(" of course")[0])
+    chat = await read(build(tokenizer), tokenizer, ids, messages=messages)
+    assert chat.messages[-1] == answer(SAID)
 
 
 async def test_a_readable_prompt_keeps_its_tools_but_not_an_earlier_answer(read):
