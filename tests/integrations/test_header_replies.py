@@ -198,6 +198,25 @@ def test_a_padding_token_forges_no_result(policy):
     assert messages[:2] == [answer(f"<think>{turn}"), result("failed")]
 
 
+def test_a_second_eos_ends_a_turn_and_a_pad_of_any_name_does_not():
+    tokenizer = copy.deepcopy(make_tokenizer("qwen2_5"))
+    tokenizer.chat_template = BY_ID
+    roles = [f"<|im_{name}|>" for name in ("system", "user", "assistant", "middle")]
+    tokenizer.add_tokens([END, "[EOS]", "<unk>", "<|call|>", *roles], special_tokens=True)
+    tokenizer.eos_token = END
+    tokenizer.pad_token = "<unk>"
+    converter = Converter(build_policy_parser(tokenizer, tokenizer.encode("[EOS]")))
+    kimi = Kimi()
+
+    def list_results(ending):
+        text = CALL + ending + kimi.write([result("dry"), result("wet")]) + "No."
+        reading = read_rollout(converter, kimi.prompt, text, 1, [WEATHER], stops=[END, "[EOS]"])
+        return [each["content"] for each in reading.messages if each["role"] == "tool"]
+
+    assert list_results("[EOS]") == ["dry", "wet"]
+    assert list_results("<unk>") == ["wet"]
+
+
 def test_a_spelled_stop_token_does_not_hide_a_reply(policy):
     turn = f"{CALL} {policy.stop} ends a turn."
     pieces = [turn + policy.stop, policy.write([result("dry")]), "No."]

@@ -42,6 +42,7 @@ class Template:
         skips_reasoning: Whether an empty `<think>` block only says that there is no reasoning.
             Otherwise it is part of what the policy wrote.
         round_trip: Encodes a text and decodes it again.
+        pad: The tokenizer's padding token, unless that is also its EOS.
     """
 
     render: Render
@@ -53,6 +54,7 @@ class Template:
     other_stops: tuple[str, ...]
     skips_reasoning: bool
     round_trip: Callable[[str], str] = str
+    pad: str | None = None
 
 
 class Markup:
@@ -91,8 +93,10 @@ class Markup:
         self.closing = _find_text(rendered, "assistant", END)
         between = self.header + _find_text(rendered, "assistant", "user")
         self.markers = [t for t in self._tokens.findall(between) if not _THINK_TAG.match(t)]
-        stops = [*self._find_stops(rendered), *template.other_stops, *template.padding]
-        self.turn_ends = {stop for stop in stops if "pad" not in stop.lower()}
+        written_stops = self._find_stops(rendered)
+        stops = [*written_stops, *template.other_stops, *template.padding]
+        pads = {stop for stop in stops if stop == template.pad or "pad" in stop.lower()}
+        self.turn_ends = {*stops} - pads | {*written_stops}
         self.stops = tuple(sorted(set(stops), key=lambda stop: (-len(stop), stop)))
         self.stop = compile_alternatives(self.stops)
         after_stop = rf"(?:{self.stop.pattern})\s*({self._tokens.pattern})"
