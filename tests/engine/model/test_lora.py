@@ -8,6 +8,7 @@ import peft
 import pytest
 import torch
 from support.architectures import chats, save_random, with_random_norms
+from support.blas import skip_if_blas_rounds_by_row_position
 from support.checkpoints import edit_weights, save_adapter
 from support.scoring import alone, group, load_engine, rewards, unrelated
 from transformers import AutoModelForSequenceClassification
@@ -126,7 +127,8 @@ def test_in_bfloat16_the_error_is_at_most_twice_that_of_pefts_layers(tmp_path, b
     unfused = load_engine(adapter, layers="model", **settings)
     together = rewards(fused, many)
 
-    assert fused.info.execution_plan.startswith("fused")
+    is_unfused = "not batch-invariant" in str(fused.info.fallbacks)  # This depends on the CPU.
+    assert fused.info.execution_plan.startswith("fused") or is_unfused
     assert {weight.dtype for weight in fused.model.module.parameters()} == {torch.bfloat16}
     assert np.abs(together - exact).max() <= 2 * np.abs(rewards(unfused, many) - exact).max()
     assert together == alone(fused, many)
@@ -208,6 +210,8 @@ def test_the_self_check_finds_an_update_that_is_off_by_a_percent(base, adapter, 
 
 @pytest.mark.thorough
 def test_pefts_layers_run_if_only_they_are_batch_invariant(adapter, monkeypatch):
+    skip_if_blas_rounds_by_row_position()
+
     def round_by_position(up, low, out, accumulate=lora.LoraUp.accumulate):
         low = low.clone()
         low[1::2] *= 1 + 2.0**-22
@@ -224,6 +228,7 @@ def test_pefts_layers_run_if_only_they_are_batch_invariant(adapter, monkeypatch)
 
 @pytest.mark.slow
 def test_a_size_is_not_used_if_an_adapters_matmul_rounds_differently_at_it(adapter, monkeypatch):
+    skip_if_blas_rounds_by_row_position()
     odd_size = 256
 
     def round_by_size(up, low, out, accumulate=lora.LoraUp.accumulate):
@@ -241,6 +246,7 @@ def test_a_size_is_not_used_if_an_adapters_matmul_rounds_differently_at_it(adapt
 
 @pytest.mark.slow
 def test_a_long_chat_runs_in_pieces_with_the_same_bits(adapter, monkeypatch):
+    skip_if_blas_rounds_by_row_position()
     engine = load_engine(adapter, dtype="float32", prompt_cache_mib=0)
     chat = unrelated(250)
     whole = rewards(engine, chat)
