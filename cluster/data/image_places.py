@@ -45,7 +45,7 @@ def mark_images(messages: Sequence[Message], mark: str) -> list[Message]:
 
 def _mark_places(message: Any, mark: str) -> str:
     text = message["content"]
-    places = get_places(message) or [(0, 0)] * len(message.get("images", ()))
+    places = get_places(message) or [[0, 0]] * len(message.get("images", ()))
     pieces = []
     position = 0
     for start, end in places:
