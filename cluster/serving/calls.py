@@ -110,7 +110,7 @@ class CallOptions:
     patience: Patience = field(default_factory=Patience)
     is_merged: bool = False
     calls: Sequence[int] = ()
-    bypasses_rewards: bool = False
+    bypasses_rewards: bool = field(default=False, compare=False)
 
     def select(self, indices: Sequence[int]) -> CallOptions:
         """Return the options of a call with only the samples at `indices`."""
