@@ -60,7 +60,7 @@ def _find_tagged(messages: Sequence[Message]) -> list[int]:
     The prompt is tried alone first, because a tool may repeat a tag that the policy wrote.
     """
     n_images = len(list_images(messages))
-    has_tag = any(m["role"] == "user" and IMAGE_TAG in m["content"] for m in messages)
+    has_tag = any(m["role"] == "user" and _TAG.search(m["content"]) for m in messages)
     if not (n_images and has_tag) or any(PLACES_KEY in message for message in messages):
         return []
     roles = [message["role"] for message in messages]

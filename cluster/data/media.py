@@ -5,8 +5,8 @@ it uses. Every earlier release rejects those keys, so none scores such a message
 Nothing here reads a source; `images` does.
 
 If its images were parts, `PLACES_KEY` has for each the [start, end] of the text that it replaces:
-the separator between two text parts, or nothing. The key is left out if `image_places` would put
-them there anyway. Only a model reads it, and earlier releases ignore it.
+the separator between two text parts, or nothing. Only a model reads it, and earlier releases ignore
+it.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def lift_media(message: Mapping[str, Any], text_key: str = "content") -> Mapping
                     n_before.append(len(texts))
             else:
                 texts.append(part)
-        if any(n_before) or (n_before and IMAGE_TAG in str(texts)):
+        if n_before:
             lifted[PLACES_KEY] = _compute_places(texts, [0] * n_fields + n_before)
         if len(texts) < len(message[text_key]):
             lifted[text_key] = texts or [{"type": "text", "text": ""}]

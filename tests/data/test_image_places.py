@@ -101,6 +101,15 @@ def test_tags_are_places_if_there_is_one_per_image(texts, n_images, marked):
     assert mark(chat) == marked
 
 
+def test_a_later_mention_of_the_tag_moves_no_part():
+    assert mark([turn("@", "a"), ANSWER, turn("<image>"), ANSWER])[::2] == ["@a", "<image>"]
+
+
+def test_a_placeholder_in_a_later_turn_is_a_place():
+    chat = [turn("a") | {"images": [URI]}, ANSWER, turn(f"b{PAD}c"), ANSWER]
+    assert mark(chat)[::2] == ["a", "b@c"]
+
+
 def test_places_follow_edits_of_the_text():
     source = check_messages([turn("a", "@", "b")], allow_media=True)
     parsed = [{"role": "user", "content": f"Tools. a{PAD}b"}]
