@@ -12,12 +12,13 @@ from cluster.data.conversation import as_list
 from cluster.data.images import ImageEncoder
 from cluster.data.media import contains_media, find_media, list_images, map_media
 from cluster.data.padding import PaddingCheck
+from cluster.data.placeholders import NO_PIXELS, has_lost_images
 from cluster.data.results import catch_invalid, require_reward, valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.data.turns import EncodedTurns, encode_samples
 from cluster.engine.batch_scorer import FORWARDS_PER_STEP
 from cluster.engine.engine import Engine
-from cluster.errors import RewardError
+from cluster.errors import IncompleteInput, RewardError
 from cluster.types import Conversation, Encoding, ModelInfo, Score
 
 _Encoded = Encoding | EncodedTurns | RewardError
@@ -82,14 +83,15 @@ class OfflineScorer:
         """
         encoder = self._engine.encoder
         samples = [Sample.of(item, per_turn) for item in as_list(conversations)]
+        loaded = self._load_images(samples)
         if not per_turn:
-            loaded = self._load_images(samples)
             encoded = encode_samples(encoder, valid_items(loaded), adapter)
             results = self._score_items(with_errors(loaded, encoded))
             self._padding.warn(samples, results)
             return results
         # Expanded lazily, because the prefixes of all conversations may not fit in memory.
-        return self._score_items(encode_samples(encoder, [one], adapter)[0] for one in samples)
+        expanded = (encode_samples(encoder, [one], adapter)[0] for one in valid_items(loaded))
+        return with_errors(loaded, self._score_items(expanded))
 
     def _load_images(self, items: list[Any]) -> list[Any]:
         """Convert the caller's images to data URIs, as a client does, if the model sees them."""
@@ -99,11 +101,15 @@ class OfflineScorer:
 
         def load(item: Any) -> Any:
             sample = Sample.of(item)
+            if has_lost_images(sample):
+                raise IncompleteInput(NO_PIXELS)
+            if not contains_media(sample):
+                return item
             uris = iter(encoder.encode(list_images(each for _, each in find_media(sample))))
             loaded = map_media(sample, lambda key, each: next(uris) if key == "images" else each)
-            return Sample.of(loaded)
+            return Sample.of(loaded, sample.per_turn)
 
-        return [catch_invalid(load, item) if contains_media(item) else item for item in items]
+        return [catch_invalid(load, item) for item in items]
 
     def score_encoded(
         self, encodings: Sequence[Encoding | RewardError], any_head: bool = False

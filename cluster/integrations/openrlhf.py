@@ -24,6 +24,7 @@ from typing import Any, Literal
 
 from cluster.data.fields import label_fields
 from cluster.data.media import ExpandedPair
+from cluster.data.placeholders import NO_PIXELS
 from cluster.data.results import catch_invalid
 from cluster.data.text.query import split_query
 from cluster.data.trainer_values import PROMPT, QUERY, add_trainer_rewards, get_pair_values
@@ -37,7 +38,7 @@ from cluster.integrations.service import (
     build_call_options,
     hook_service,
 )
-from cluster.rewards.media import NO_PIXELS, describe_unseen_media, log_unseen_media, may_need_media
+from cluster.rewards.media import describe_unseen_media, log_unseen_media, may_need_media
 from cluster.serving.calls import Fields
 from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 from cluster.types import Conversation

@@ -14,16 +14,11 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 from cluster.data.admission import is_assistant
-from cluster.data.conversation import Reader
-from cluster.data.converter import BUILT_IN
 from cluster.data.images import check_image_limits, is_data_uri, unwrap_source
 from cluster.data.media import (
-    IMAGE_TAG,
     PLACEHOLDER,
-    ExpandedPair,
     contains_media,
     find_media,
-    get_messages,
     has_media,
     is_plain_text,
     list_images,
@@ -31,9 +26,10 @@ from cluster.data.media import (
     without_places,
 )
 from cluster.data.pad_runs import shorten_messages
+from cluster.data.placeholders import NO_PIXELS, announces_image, has_placeholder
 from cluster.data.response import Response
 from cluster.data.results import catch_invalid
-from cluster.data.sample import Reading, Sample
+from cluster.data.sample import Sample
 from cluster.errors import IncompleteInput, InvalidInput, RewardError
 from cluster.types import Message, Score
 
@@ -43,12 +39,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _IGNORE = "to score the text alone, set `media: ignore` for that entry of `rewards`"
-NO_PIXELS = (
-    "the prompt has the placeholder of an image, video or audio, but the trainer did not pass any "
-    f"pixels; send images as parts of messages (in verl, use RewardManager), or, {_IGNORE}"
-)
-_PLACEHOLDER_OR_TAG = re.compile(f"{PLACEHOLDER.pattern}|{IMAGE_TAG}")
-"""What a model that sees takes for a lost image. Some hooks pass nothing but the tag."""
 
 
 def find_media_error(plan: RewardPlan, names: Set[str], sample: Sample) -> RewardError | None:
@@ -121,39 +111,11 @@ def _check(
             f"the {kind} needs the pixels of each image, and the service opens no path or URL; "
             "send base64 data URIs, or use a hook or client of this release, which encodes them"
         )
-    pattern = _PLACEHOLDER_OR_TAG if name in plan.image_models else PLACEHOLDER
-    if not images and has_placeholder(sample, pattern):
+    announces_media = announces_image if name in plan.image_models else has_placeholder
+    if not images and announces_media(sample):
         raise IncompleteInput(NO_PIXELS)
     if uris is None and messages and is_assistant(messages[-1]) and has_media(messages[-1:]):
         raise InvalidInput(f"the response has an image, which a judge is not shown; {_IGNORE}")
-
-
-def has_lost_images(sample: Sample) -> bool:
-    """Return whether a model that sees would get only the placeholder of a sample's image."""
-    return sample.media is None and has_placeholder(sample, _PLACEHOLDER_OR_TAG)
-
-
-def has_placeholder(sample: Sample, pattern: re.Pattern[str] = PLACEHOLDER) -> bool:
-    """Return whether a sample has a placeholder for media before the policy's first turn."""
-    if isinstance(sample.conversation, ExpandedPair):
-        return True
-    text = sample.body if sample.form == "text" else sample.text_prompt
-    if text is None:
-        return _opens_with_placeholder(get_messages(sample), pattern)
-    if "<" not in text or not pattern.search(text):
-        return False
-    reading = sample.reading or catch_invalid(BUILT_IN.read, sample.conversation, Reader(None))
-    if isinstance(reading, Reading) and reading.messages:
-        return _opens_with_placeholder(reading.messages, pattern)
-    return sample.form == "pair"
-
-
-def _opens_with_placeholder(messages: Sequence[Any], pattern: re.Pattern[str]) -> bool:
-    for i, message in enumerate(messages):
-        content = message.get("content") if isinstance(message, dict) else None
-        if isinstance(content, str) and "<" in content and pattern.search(content):
-            return not any(map(is_assistant, messages[: i + 1]))
-    return False
 
 
 def may_need_media(result: object) -> TypeGuard[Score]:

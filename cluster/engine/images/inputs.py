@@ -82,7 +82,7 @@ class ImageInputs:
         valid = valid_items(marked)
         encodings = encode_texts([each.text for each in valid])
         pairs = zip(encodings, valid, strict=True)
-        inserted = [catch_invalid(self._insert, encoding, each.images) for encoding, each in pairs]
+        inserted = [catch_invalid(self._finish, encoding, each) for encoding, each in pairs]
         results = with_errors(marked, inserted)
         return [r.at(i) if isinstance(r, RewardError) else r for i, r in enumerate(results)]
 
@@ -144,6 +144,17 @@ class ImageInputs:
         # Such an id lets the batcher see which chats probably share a prefix.
         ids[ids == token_id] = -1 - int.from_bytes(digest[:4]) // 2
         return _Image(ImageFile(digest, file, token_id, layout.n_tokens, layout.grid), ids)
+
+    def _finish(self, encoding: Encoding | RewardError, marked: _Marked) -> Encoding | RewardError:
+        """Insert the images, or check that a caller's ids expect none. Raises InvalidInput."""
+        if isinstance(encoding, RewardError) or Sample.of(marked.text).form != "ids":
+            return self._insert(encoding, marked.images)
+        if self.processor.token_id in encoding.input_ids[: encoding.prompt_len or None]:
+            raise IncompleteInput(
+                "the token ids have the placeholder of an image, but ids cannot carry its pixels; "
+                "send messages with the image as a part"
+            )
+        return encoding
 
     def _insert(
         self, encoding: Encoding | RewardError, images: Sequence[_Image]

@@ -39,6 +39,7 @@ from cluster.offline.scorers import (
     identify_scorer,
     identify_without_model,
     list_mutable_plan_keys,
+    require_text_engine,
     to_log,
 )
 from cluster.offline.service_watch import ServiceWatch
@@ -535,6 +536,7 @@ def _open_client(config: PpoRun, app: str | None) -> Iterator[Any]:
         join_service(app)
         yield connect(app)
         return
+    require_text_engine(config.reward)
     with local_service(
         ClusterConfig(engine=fetch(config.reward)),
         replica_options={"ray_actor_options": {"num_cpus": 0}},  # The workers may need all.

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from cluster.data.judge_input import JudgeInput
+from cluster.data.placeholders import NO_PIXELS, has_lost_images
 from cluster.data.results import require_reward
 from cluster.data.turns import EncodedTurns, encode_samples
 from cluster.engine.encoding.encoder import ChatEncoder
@@ -25,7 +26,6 @@ from cluster.errors import (
     RewardError,
     UnknownAdapter,
 )
-from cluster.rewards.media import NO_PIXELS, has_lost_images
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.batching.waits import MODEL, waits
 from cluster.serving.calls import CallOptions, CallTokens, ScoreResult
