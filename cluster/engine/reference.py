@@ -358,7 +358,7 @@ def _load_adapter(model: Any, config: EngineConfig) -> None:
 
     if embeddings := find_saved_embeddings(config):
         model.resize_token_embeddings(embeddings.n_tokens, mean_resizing=False)
-    with open_peft_folder(config) as folder:
+    with open_peft_folder(config, model) as folder:
         model.load_adapter(str(folder))
         saved = load_peft_weights(str(folder), device="cpu")
     whole = {

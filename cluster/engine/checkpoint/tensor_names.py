@@ -21,6 +21,7 @@ WRAPPER_PREFIXES = ("_orig_mod.", "module.")
 HEAD_NAMES_BY_CLASS = {"LlamaRewardModel": "regression_head"}
 """The name of the linear head for each model class (in config.json) that does not call it `score`.
 `LlamaRewardModel` is the class of UltraRM."""
+QWEN_VL_TYPES = ("qwen2_vl", "qwen2_5_vl")
 QWEN_VL_RENAMINGS = {
     r"^visual\.": "model.visual.",
     r"^model\.(embed_tokens|layers|norm)\.": r"model.language_model.\1.",
@@ -79,7 +80,7 @@ def build_key_mapping(config: EngineConfig) -> dict[str, str]:
     is_fp8 = (read_config_json(config).get("quantization_config") or {}).get(
         "quant_method"
     ) == "fp8"
-    is_qwen2_vl = read_config_json(config).get("model_type") in ("qwen2_vl", "qwen2_5_vl")
+    is_qwen2_vl = read_config_json(config).get("model_type") in QWEN_VL_TYPES
     return {
         f"^({'|'.join(map(re.escape, WRAPPER_PREFIXES))})+": "",
         r"^rwtransformer\.": "model.",  # DeepSpeed-Chat

@@ -29,7 +29,11 @@ from cluster.engine.checkpoint.model_files import (
     resolve_model_folder,
 )
 from cluster.engine.checkpoint.tensor_files import read_shapes, read_tensors
-from cluster.engine.checkpoint.tensor_names import normalize_adapter_tensor_name
+from cluster.engine.checkpoint.tensor_names import (
+    QWEN_VL_RENAMINGS,
+    QWEN_VL_TYPES,
+    normalize_adapter_tensor_name,
+)
 from cluster.engine.heads.heads import LANGUAGE_HEADS
 from cluster.errors import ModelRefused
 
@@ -96,7 +100,7 @@ def add_adapter(module: Any, config: EngineConfig, handled: Collection[str] = ()
         ModelRefused: The adapter is unreadable, unsupported, or does not match the base model.
     """
     try:
-        with silence_loading_logs(), open_peft_folder(config) as folder:
+        with silence_loading_logs(), open_peft_folder(config, module) as folder:
             saved = set(map(normalize_adapter_tensor_name, read_shapes(folder / ADAPTER_WEIGHTS)))
             module.load_adapter(str(folder))
             _copy_saved_modules(module, folder / ADAPTER_WEIGHTS)
@@ -146,18 +150,19 @@ def _copy_saved_modules(module: Any, path: Path) -> None:
 
 
 @contextmanager
-def open_peft_folder(config: EngineConfig) -> Iterator[Path]:
+def open_peft_folder(config: EngineConfig, module: Any = None) -> Iterator[Path]:
     """Yield a folder with the adapter in the format of PEFT's `save_pretrained`.
 
     An adapter that is pickled, or saved under a trainer's `state_dict()` names, is converted into a
     temporary folder. Transformers would silently ignore tensors with those names.
+    Given the base `module`, so is one with the names that its layers had in an older Transformers.
     """
     path = find_adapter_weights(config)
     saved_shapes = read_shapes(path)
     # If the head was saved twice, the `modules_to_save` copy is the trained one, so it sorts last
     # and overwrites the other.
     saved_names = {
-        f"base_model.model.{normalize_adapter_tensor_name(name)}": name
+        f"base_model.model.{_update_name(normalize_adapter_tensor_name(name), module)}": name
         for name in sorted(saved_shapes, key=lambda name: ".modules_to_save." in name)
         if ".original_module." not in name
     }
@@ -170,6 +175,13 @@ def open_peft_folder(config: EngineConfig) -> Iterator[Path]:
         renamed = {name: tensors[source].contiguous() for name, source in saved_names.items()}
         save_file(renamed, Path(folder) / ADAPTER_WEIGHTS, {"format": "pt"})
         yield Path(folder)
+
+
+def _update_name(name: str, module: Any) -> str:
+    if module is not None and module.config.model_type in QWEN_VL_TYPES:
+        for old, new in QWEN_VL_RENAMINGS.items():
+            name = re.sub(old, new, name)
+    return name
 
 
 @contextmanager

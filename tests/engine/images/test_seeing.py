@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from safetensors.torch import load_file, save_file
 from support.checkpoints import edit_config, save_adapter
 from support.scoring import alone, load_engine, rewards
 from support.seeing import (
@@ -48,6 +49,7 @@ CHATS = [
     [turn("user", WIDE, WIDE, "Compare them."), SAID],
     [turn("user", "Is", RED, "like", TALL), SAID],
     [turn("user", RED, "What is it?"), SAID, turn("user", TALL, "And this?"), SAID],
+    [turn("user", RED, "As SVG?"), SAID, turn("user", "Use no <image> tag."), SAID],
     [turn("user", "What is it?"), SAID],
 ]
 
@@ -165,6 +167,26 @@ def test_a_placeholder_that_the_policy_writes_stays_text(family, token, load):
     assert token in engine.encoder.decode_text(
         encoding.vocabulary_ids[encoding.prompt_len :].tolist(), True
     )
+
+
+@pytest.mark.parametrize("per_turn", [False, True])
+def test_a_placeholder_without_pixels_is_refused(per_turn, load):
+    scorer = OfflineScorer(load())
+    lost = [
+        [{"role": "user", "content": "<|image_pad|>What is it?"}, SAID],
+        [turn("user", "<image>What is it?"), SAID],
+    ]
+    *errors, healthy = scorer.score([*lost, CHATS[-1]], per_turn=per_turn)
+    assert [type(error) for error in errors] == [IncompleteInput] * 2
+    assert isinstance(healthy, Score)
+
+
+def test_token_ids_of_a_chat_with_an_image_are_refused(load):
+    scorer = OfflineScorer(load())
+    encodings = scorer.encode([CHATS[0], CHATS[-1]])
+    error, healthy = scorer.score([each.vocabulary_ids.tolist() for each in encodings])
+    assert isinstance(error, IncompleteInput)
+    assert isinstance(healthy, Score)
 
 
 @pytest.mark.parametrize(("kind", "orientation"), [*product(["JPEG"], range(1, 9)), ("PNG", 6)])
@@ -327,6 +349,20 @@ def test_lora_on_the_language_model(family, find_folder, tmp_path):
     assert [each.reward for each in score(shared, CHATS)] == unchanged
     assert [each.reward for each in score(shared, CHATS, adapter="tuned")] == expected
     assert [each.reward for each in score(load_engine(adapter, **options), CHATS)] == expected
+
+
+@pytest.mark.thorough
+def test_an_adapter_with_the_tensor_names_of_an_older_transformers(find_folder, tmp_path):
+    base = find_folder(FUSED)
+    adapter = save_adapter(
+        tmp_path, base, auto=AutoModelForImageTextToText, target_modules=["q_proj"]
+    )
+    expected = pytest.approx([*map(PlainModel(base, adapter).score, CHATS)], abs=5e-5)
+    path = adapter / "adapter_model.safetensors"
+    tensors = load_file(path)
+    save_file({k.replace("language_model.", ""): v.clone() for k, v in tensors.items()}, path)
+    engine = load_engine(adapter, images=True, dtype="float32")
+    assert [each.reward for each in score(engine, CHATS)] == expected
 
 
 @pytest.mark.thorough
