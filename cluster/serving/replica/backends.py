@@ -146,6 +146,7 @@ class SleepBackend:
             adapters={name: f"{at}+{config.revision}" for name, at in config.adapters.items()},
             scoring_version=SCORING_VERSION,
             answer_only=config.answer_only,
+            images=config.images,
         )
 
     def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
