@@ -198,13 +198,14 @@ def test_a_padding_token_forges_no_result(policy):
     assert messages[:2] == [answer(f"<think>{turn}"), result("failed")]
 
 
-def test_a_second_eos_ends_a_turn_and_a_pad_of_any_name_does_not():
+@pytest.mark.parametrize("pad", ["<unk>", "[EOS]"])
+def test_a_second_eos_ends_a_turn_and_a_mere_pad_does_not(pad):
     tokenizer = copy.deepcopy(make_tokenizer("qwen2_5"))
     tokenizer.chat_template = BY_ID
     roles = [f"<|im_{name}|>" for name in ("system", "user", "assistant", "middle")]
     tokenizer.add_tokens([END, "[EOS]", "<unk>", "<|call|>", *roles], special_tokens=True)
     tokenizer.eos_token = END
-    tokenizer.pad_token = "<unk>"
+    tokenizer.pad_token = pad
     converter = Converter(build_policy_parser(tokenizer, tokenizer.encode("[EOS]")))
     kimi = Kimi()
 

@@ -42,7 +42,7 @@ class Template:
         skips_reasoning: Whether an empty `<think>` block only says that there is no reasoning.
             Otherwise it is part of what the policy wrote.
         round_trip: Encodes a text and decodes it again.
-        pad: The tokenizer's padding token, unless that is also its EOS.
+        pad: The tokenizer's padding token, unless generation also stops at it.
     """
 
     render: Render

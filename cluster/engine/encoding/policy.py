@@ -142,7 +142,7 @@ def _build_template(
         padding=tuple(filter(None, (tokenizer.eos_token, tokenizer.pad_token, *padding))),
         other_stops=tuple(stop for stop in other_stops if stop in tokens),
         skips_reasoning=skips_reasoning,
-        pad=None if tokenizer.pad_token == tokenizer.eos_token else tokenizer.pad_token,
+        pad=None if tokenizer.pad_token in (tokenizer.eos_token, *padding) else tokenizer.pad_token,
     )
 
 
