@@ -214,7 +214,7 @@ def copy_media(source: Sequence[Any], target: Sequence[Any]) -> list[Any]:
             places = _find_placeholders(target[at]["content"])
             if not places and is_aligned and source[at - offset]["content"] == message["content"]:
                 places = get_places(source[at - offset])
-            if len(places) == len(message["images"]) and places[-1] != [0, 0]:
+            if len(places) == len(message["images"]):
                 message[PLACES_KEY] = places
     return copied
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from cluster.data.admission import is_assistant
-from cluster.data.conversation import Reader
+from cluster.data.conversation import Reader, check_messages
 from cluster.data.converter import BUILT_IN
 from cluster.data.media import IMAGE_TAG, PLACEHOLDER, ExpandedPair, contains_media, get_messages
 from cluster.data.results import catch_invalid
@@ -28,11 +28,11 @@ def has_lost_images(sample: Sample) -> bool:
 
 
 def announces_image(sample: Sample) -> bool:
-    """Return whether a prompt's text, or a part of it, has a placeholder or the tag `<image>`."""
+    """Return whether a prompt in any message format has a placeholder or the tag `<image>`."""
     if has_placeholder(sample, _PLACEHOLDER_OR_TAG):
         return True
-    messages = [*map(_join_text_parts, get_messages(sample))]
-    return _opens_with_placeholder(messages, _PLACEHOLDER_OR_TAG)
+    messages = catch_invalid(check_messages, list(get_messages(sample)), True)
+    return isinstance(messages, list) and _opens_with_placeholder(messages, _PLACEHOLDER_OR_TAG)
 
 
 def has_placeholder(sample: Sample, pattern: re.Pattern[str] = PLACEHOLDER) -> bool:
@@ -48,15 +48,6 @@ def has_placeholder(sample: Sample, pattern: re.Pattern[str] = PLACEHOLDER) -> b
     if isinstance(reading, Reading) and reading.messages:
         return _opens_with_placeholder(reading.messages, pattern)
     return sample.form == "pair"
-
-
-def _join_text_parts(message: Any) -> Any:
-    """Return an unvalidated message with its text parts as one text."""
-    content = message.get("content") if isinstance(message, dict) else None
-    if not isinstance(content, list):
-        return message
-    texts = [part.get("text") if isinstance(part, dict) else part for part in content]
-    return {**message, "content": "\n".join(text for text in texts if isinstance(text, str))}
 
 
 def _opens_with_placeholder(messages: Sequence[Any], pattern: re.Pattern[str]) -> bool:

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from cluster import ChatWithTools
 from cluster.config import ClusterConfig
 from cluster.config.loader import parse_config
 from cluster.data.admission import Admission
@@ -15,6 +16,7 @@ from cluster.data.media import copy_media
 from cluster.data.pad_runs import shorten_messages
 from cluster.data.response import parse_response
 from cluster.data.sample import Sample
+from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.integrations.samples import to_messages
 from cluster.rewards.media import apply_media_setting
 from cluster.rewards.plan import RewardPlan
@@ -117,6 +119,17 @@ def test_places_follow_edits_of_the_text():
 
     padded = check_messages([turn("<|video_pad|>" * 3, "@", "b")], allow_media=True)
     assert mark(shorten_messages(padded)) == ["<|video_pad|>@b"]
+
+
+def test_places_follow_tools_that_are_written_as_text():
+    results = [turn("c", "@", "d", role="tool"), turn("e", "@", role="tool")]
+    messages = check_messages([turn("a", "@", "b"), ANSWER, *results, ANSWER], allow_media=True)
+    chat = ChatWithTools(messages, tools=[{"type": "function", "function": {"name": "zoom"}}])
+
+    prompt, _, reply, _ = mark(write_tools_as_text(chat))
+
+    assert prompt.endswith("</tools>\n\na@b")
+    assert reply == "<tool_response>\nc@d\n</tool_response>\n<tool_response>\ne@\n</tool_response>"
 
 
 def test_rules_judges_and_groups_get_no_places():

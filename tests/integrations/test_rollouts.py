@@ -476,7 +476,8 @@ def test_media_is_kept_if_the_tool_definitions_stay_text():
     system, *turns = read_rollout(converter, prompt, response, 0, raw).messages
 
     assert "Zoom in." in system["content"]
-    assert turns == [user("Where?") | {"images": [image]}, answer("Here.")]
+    media = {"images": [image], "image_places": [[0, 0]]}
+    assert turns == [user("Where?") | media, answer("Here.")]
 
 
 @pytest.mark.parametrize(

@@ -175,9 +175,10 @@ def test_a_placeholder_without_pixels_is_refused(per_turn, load):
     lost = [
         [{"role": "user", "content": "<|image_pad|>What is it?"}, SAID],
         [turn("user", "<image>What is it?"), SAID],
+        [{"from": "human", "value": "<image>What is it?"}, {"from": "gpt", "value": "A shape."}],
     ]
     *errors, healthy = scorer.score([*lost, CHATS[-1]], per_turn=per_turn)
-    assert [type(error) for error in errors] == [IncompleteInput] * 2
+    assert [type(error) for error in errors] == [IncompleteInput] * len(lost)
     assert isinstance(healthy, Score)
 
 
