@@ -14,7 +14,7 @@ from cluster.serving.status.status import snapshot
 
 pytestmark = [pytest.mark.ray, pytest.mark.core]
 ROOT = Path(__file__).parents[2]
-PAGES = ("README.md", "ops/docs/rewards.md", "ops/docs/clusters.md")
+PAGES = ("README.md", "ops/docs/rewards.md", "ops/docs/functions.md", "ops/docs/clusters.md")
 TOO_LONG = (400, {"error": {"message": "This model's maximum context length is 4096 tokens"}}, {})
 
 

@@ -2,6 +2,10 @@
 
 Each launch keeps its own sums. Which steps a restart replaces is worked out when they are read, so
 a wrong guess about a restart can be taken back, and every sample is in exactly one curve.
+
+A later step in a new attempt continues the run. An earlier step in a new attempt is a restart, but
+if the old attempt then goes on, both are processes of one trainer and are added up. An earlier step
+in the same attempt is a late sample, unless most of three earlier steps are repeated in order.
 """
 
 from __future__ import annotations
