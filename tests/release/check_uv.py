@@ -66,7 +66,7 @@ until grep -q '^Serving on' serve.log; do kill -0 $service; sleep 1; done
 
 def read_line(containing):
     """Return the manual's command for uv that has these words."""
-    page = (ROOT / "ops/docs/reference/environments.md").read_text()
+    page = (ROOT / "ops/docs/clusters.md").read_text()
     [line] = [each for each in re.findall(r"(?m)^(?:\w+=\S+ )?uv .*", page) if containing in each]
     return line.partition("  #")[0].strip().replace("/path/to/reward-cluster", str(ROOT))
 

@@ -2,6 +2,11 @@
 
 Invariant: outputs are compared only with reproducible, finite outputs of the same process, weights
 and execution plan. Whatever else could explain a difference makes the check inconclusive.
+
+It runs after a failed batch or a NaN, before a failed batch is retried, before an update, on a
+wake, and before a batch if it is due. A check that lacks memory neither passes nor fails, because
+a trainer may hold that memory, and is due again at once. The answers are kept through a reload,
+unless the revision, adapter, encoder or execution plan has changed.
 """
 
 from __future__ import annotations
