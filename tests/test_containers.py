@@ -9,7 +9,7 @@ Two further checks ran once, outside these tests:
   image, CUDA torch, FlashAttention or the Redis image work.
 - kube-apiserver 1.34 validated the manifests with the CRDs of KubeRay 1.5.1 and 1.7.0. A namespace
   that enforces `restricted` admits every pod, and rejects it without its security settings. This
-  does not show that a pod starts; ops/docs/reference/deployment.md says what has run under KubeRay.
+  does not show that a pod starts; ops/docs/tested.md says what has run under KubeRay.
 """
 
 import os

@@ -42,7 +42,7 @@ def test_the_shipped_config_passes_the_check_and_has_the_documented_autoscaling(
     monkeypatch.chdir(ROOT)
     [(command, _)] = session("deployment.md", "--check")
     run(command)
-    shown = yaml.safe_load(block("deployment.md", "acceptable_wait_s"))
+    shown = yaml.safe_load(block("autoscaling.md", "max_replicas: 8, upscale_delay_s"))
     [shipped] = yaml.safe_load((ROOT / "serve_config.yaml").read_text())["applications"]
     assert shown["deployments"] == [
         {key: each[key] for key in ("name", "autoscaling_config")}
@@ -54,7 +54,7 @@ def test_the_shipped_config_passes_the_check_and_has_the_documented_autoscaling(
 
 def test_the_config_with_simulated_gpus_passes_the_check(tmp_path):
     path = tmp_path / "config.yaml"
-    path.write_text(block("reference/autoscaling.md", "fake_gpu"))
+    path.write_text(block("autoscaling.md", "fake_gpu"))
     run(f"reward-cluster serve {path} --check")
 
 

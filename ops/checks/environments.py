@@ -17,7 +17,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "ops" / "docs" / "reference" / "environments.md"
+PAGE = ROOT / "ops" / "docs" / "tested.md"
 WORK = ROOT / "out" / "environments"
 PINS = {
     "OpenRLHF 0.11": ("ray[serve]==2.55.0", "transformers==5.15.0", "protobuf<7"),

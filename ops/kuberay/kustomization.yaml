@@ -1,5 +1,5 @@
 # rayservice.yaml for autoscaling over months: with a shared model volume and a larger Redis.
-# Redis has to run first, so apply this in two parts; see ops/docs/deployment.md.
+# Redis has to run first, so apply this in two parts; see ops/docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [redis.yaml, models.yaml, rayservice.yaml]

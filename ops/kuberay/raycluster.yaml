@@ -1,6 +1,6 @@
 # A Ray cluster that a trainer shares with the reward service. Requires KubeRay 1.5.1 or newer.
 # The trainer calls the service through Ray, so no HTTP port is exposed.
-# Deploy raycluster-serve-config.yaml on it; see ops/docs/deployment.md.
+# Deploy raycluster-serve-config.yaml on it; see ops/docs/kubernetes.md.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:

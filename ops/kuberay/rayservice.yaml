@@ -1,4 +1,4 @@
-# The reward service on Kubernetes. Requires KubeRay 1.5.1 or newer; see ops/docs/deployment.md.
+# The reward service on Kubernetes. Requires KubeRay 1.5.1 or newer; see ops/docs/kubernetes.md.
 apiVersion: ray.io/v1
 kind: RayService
 metadata:

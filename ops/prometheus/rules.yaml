@@ -1,4 +1,4 @@
-# Prometheus alerting rules. List this file under `rule_files`; see ops/docs/deployment.md.
+# Prometheus alerting rules. List this file under `rule_files`; see ops/docs/monitoring.md.
 groups:
   - name: reward-cluster
     rules:

@@ -51,7 +51,7 @@ def read_blocks(page, heading):
 
 
 START, CONNECT, STOP = read_blocks("deployment.md", "Your own machines")
-CERTIFICATE, TLS_VARIABLES = read_blocks("reference/deployment.md", "TLS between nodes")
+CERTIFICATE, TLS_VARIABLES = read_blocks("deployment.md", "TLS between nodes")
 
 
 class Site:

@@ -30,7 +30,7 @@ RULES = OPS / "prometheus/rules.yaml"
 DASHBOARD = (OPS / "grafana/dashboard.json").read_text()
 ALERTS = yaml.safe_load(RULES.read_text())["groups"][0]["rules"]
 [SCRAPE_JOB] = yaml.safe_load(
-    re.search(r"(?s)```yaml\n(scrape_configs:.*?)```", (OPS / "docs/deployment.md").read_text())[1]
+    re.search(r"(?s)```yaml\n(scrape_configs:.*?)```", (OPS / "docs/monitoring.md").read_text())[1]
 )["scrape_configs"]
 SCRAPE_INTERVAL = SCRAPE_JOB.get("scrape_interval", "1m")  # Prometheus's default
 RATE_INTERVAL = "1m"
