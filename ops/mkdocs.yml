@@ -38,57 +38,61 @@ validation:
     unrecognized_links: warn
 
 nav:
-  - Guides:
+  - Start:
       - Quick start: index.md
+      - Glossary: glossary.md
+  - Connect a trainer:
       - Trainers: trainers.md
+      - verl: verl.md
+      - TRL: trl.md
+      - Other trainers: other-trainers.md
       - Clusters and Slurm: clusters.md
       - Clients: clients.md
-      - Serve: serving.md
-      - Scale and deploy: deployment.md
       - Watch a run: runs.md
+  - Design a reward:
       - Composite rewards: rewards.md
+      - Functions: functions.md
       - Judges: judges.md
+      - Judge servers: judge-servers.md
       - Reward an agent: agents.md
       - Images and other media: media.md
       - Models: models.md
+  - Run a service:
+      - Serve: serving.md
+      - Shared GPUs: shared-gpus.md
+      - GPUs and vLLM: gpus.md
+      - Autoscaling: autoscaling.md
+      - Deploy: deployment.md
+      - Kubernetes: kubernetes.md
+      - Monitoring: monitoring.md
+      - Upgrading: upgrading.md
+  - When it fails:
+      - Errors by message: troubleshooting.md
+      - Failed samples and outages: failures.md
+  - Files and training:
       - Files and evaluation: data.md
       - Training: training.md
-      - Errors: troubleshooting.md
-      - Glossary: glossary.md
-  - Interfaces:
+  - Specification:
+      - HTTP API: reference/http.md
+      - Rules: reference/rules.md
+      - Judge formats: reference/judge-formats.md
+      - Text from a policy: reference/policy-text.md
+      - Chat templates: reference/templates.md
+      - Reward heads: reference/heads.md
+      - Checkpoints: reference/checkpoints.md
+      - Numerics: reference/numerics.md
+      - Supported models: supported-models.md
+      - Files: reference/files.md
+      - Evaluation: reference/evaluation.md
+      - Recordings: reference/recordings.md
+      - Training commands: reference/training.md
+  - Generated:
       - Commands: commands.md
       - Settings: settings.md
       - Python API: api.md
-      - HTTP API: reference/http.md
-      - Scoring calls: reference/calls.md
-      - Hooks: reference/hooks.md
-      - verl: reference/verl.md
-      - Error codes and faults: reference/errors.md
-      - Metrics and alerts: reference/metrics.md
       - Examples: reference/examples.md
-  - Service reference:
-      - Service: reference/service.md
-      - Autoscaling: reference/autoscaling.md
-      - Deployment: reference/deployment.md
-      - Runs and recordings: reference/runs.md
-      - GPUs and vLLM: reference/backends.md
-      - Environments and versions: reference/environments.md
-  - Reward reference:
-      - Composite reward settings: reference/rewards.md
-      - Trainers' functions: reference/functions.md
-      - Rules: reference/rules.md
-      - Judge formats: reference/judges.md
-      - Text from a policy: reference/policy-text.md
-      - Files: reference/files.md
-      - Training commands: reference/training.md
-      - Evaluation: reference/evaluation.md
-  - Model reference:
-      - Supported models: supported-models.md
-      - Checkpoints: reference/checkpoints.md
-      - Chat templates: reference/templates.md
-      - Reward heads: reference/heads.md
-      - Numerics: reference/numerics.md
   - Project:
+      - What has been tested: tested.md
       - Benchmarks: benchmarks.md
       - Comparison: comparison.md
       - Architecture: architecture.md

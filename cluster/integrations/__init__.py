@@ -1,1 +1,1 @@
-"""Reward hooks, one module per trainer. Importing a hook does not import its trainer."""
+"""Reward hooks for trainers, and the code they share. Importing a hook does not import its trainer."""
