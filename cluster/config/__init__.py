@@ -301,7 +301,8 @@ class HttpConfig(TracksOmitted):
     """Maximum size of a request body in bytes."""
     body_timeout_s: Positive = _BODY_TIMEOUT_S
     """Seconds by which the upload of a request body may fall behind 1 kB/s, before it gets 408. If
-    you set this, it limits the whole upload, at any rate. Time inside the service is left out."""
+    it is left out, that is 30 s. If you set it, it limits the whole upload, at any rate. Time
+    inside the service does not count."""
     max_slow_bodies: Count = 128
     """Maximum number of concurrent uploads that have fallen 1 s behind 1 kB/s. If there are more,
     the oldest gets 408."""
@@ -313,7 +314,9 @@ class HttpConfig(TracksOmitted):
     max_tokens_per_request: Count = 4_000_000
     """Maximum number of tokens per request, counting a shared prompt once per response. This
     setting and `max_body_bytes` bound the memory that the HTTP ingress needs for one request: 256
-    MiB at the defaults. Without shared prompts, a request needs up to 32 times its body size."""
+    MiB at the defaults. Without shared prompts, a request needs up to 32 times its body size.
+    This setting also limits the sum over all requests in flight, counted as 16 characters per
+    token; further requests get 429."""
     max_priority: Annotated[int, Interval(ge=0, le=MAX_PRIORITY)] = MAX_PRIORITY
     """Highest queue priority that an HTTP request may ask for; higher priorities are scored first.
     Clients that connect through Ray may always use up to 1000."""

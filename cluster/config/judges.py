@@ -72,19 +72,23 @@ class JudgeConfig(TracksOmitted):
     """Request the verdict as JSON with `reason` and `score` (or `better`). The server must support
     JSON schemas."""
     range: tuple[float, float] = (1.0, 10.0)
-    """The lowest and the highest valid score. A reply with another score counts as unparsable."""
+    """The lowest and the highest valid score. A lower score counts as no verdict. A higher one is
+    an error that gets no substitute, unless the judge may have copied it from the response."""
     options: Mapping[str, Any] | None = None
     """Extra fields for each request to the judge, such as `temperature` and `max_tokens`. In a
     credential, such as `api_key`, `${NAME}` stands for an environment variable of the service."""
     attempts: Annotated[int, Interval(ge=1, le=10)] = _ATTEMPTS
     """Maximum number of times that the judge is queried until its reply contains a verdict, and
-    that a request is sent if it gets an unexplained 400."""
+    that a request is sent if it gets an unexplained 400. If it is left out, that number is 3, but
+    at temperature 0 the service stops retrying most truncated replies once many have recurred."""
     timeout_s: Positive = _TIMEOUT_S
-    """Timeout in seconds for each attempt. If it is left out, a reply may take longer while the
-    server answers other requests."""
+    """Timeout in seconds for each attempt. If it is left out, the service waits until the
+    server has answered no request for 120 s. While it answers others, a reply gets at least
+    200 s."""
     concurrency: Count = _CONCURRENCY
     """Maximum number of concurrent requests to the judge, from each replica of the Serve deployment
-    `Rewards`. If it is left out, the number grows from 32 to at most 256."""
+    `Rewards`. If it is left out, the number grows from 32 to at most 256. Without `timeout_s`, a
+    check of a silent server can add one request."""
     cache: Annotated[int, Ge(0)] = 10_000
     """Maximum number of verdicts to cache, keyed by the judge's prompt."""
     labels: Mapping[Text, FiniteFloat] | None = None

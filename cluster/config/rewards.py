@@ -58,7 +58,8 @@ class RewardConfig(TracksOmitted):
     its first reward, in which it may load what it needs."""
     processes: Annotated[int, Interval(ge=1, le=256)] = _PROCESSES
     """Number of subprocesses that run this component's rule or Python function, in each replica of
-    the Serve deployment `Rewards`. If it is left out, `math` starts up to 8 while samples wait."""
+    the Serve deployment `Rewards`. If it is left out, there is one, but `math` starts up to 8
+    while samples wait."""
     memory_mib: Annotated[int, Ge(64)] = 2048
     """Memory limit in MiB of each subprocess that runs this component's rule or Python function.
     What it loads at import does not count, nor, with the default, what a function's first call

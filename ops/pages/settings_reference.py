@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from cluster.cli.config import config_class
-from cluster.config.loader import markdown_table
+from cluster.config.given import has_adaptive_default
+from cluster.config.loader import _find_section, markdown_table
 
 MAX_CELL_WORDS = 40
 MAX_REPEATED_WORDS = 20
@@ -14,8 +15,10 @@ def render_settings(name: str, *hidden: str) -> str:
 
     A description that is too long for a cell follows the table, under its key as a heading. A long
     one that an earlier key has too is not repeated. A section that only groups keys has no row.
+    The default is "not set" if writing its value would change the behaviour.
     """
-    table = markdown_table(config_class(name))
+    cls = config_class(name)
+    table = markdown_table(cls)
     header, rule, *rows = table.splitlines()
     prefixes = tuple(f"{key}." for key in hidden)
     lines = [header, rule]
@@ -26,12 +29,15 @@ def render_settings(name: str, *hidden: str) -> str:
         key = label.strip("`")
         if key in hidden or key.startswith(prefixes) or not default:
             continue
+        *parents, leaf = key.split(".")
+        if has_adaptive_default(_find_section(cls, parents), leaf):
+            default = "not set"
         first = first_labels.setdefault(meaning, label)
         if first != label and len(meaning.split()) > MAX_REPEATED_WORDS:
             lines.append(f"| {label} | {default} | The same as {first}. |")
             continue
         if len(meaning.split()) <= MAX_CELL_WORDS:
-            lines.append(row)
+            lines.append(f"| {label} | {default} | {meaning} |")
             continue
         anchor = key.replace(".", "")
         lines.append(f"| {label} | {default} | See [below](#{anchor}). |")

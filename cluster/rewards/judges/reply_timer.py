@@ -25,6 +25,7 @@ MAX_SLOWDOWN = 1.5
 """How much more slowly than the recent replies one may be generated. A repeated request gets twice
 that time, because a long reply slows down as its context grows."""
 MAX_GENERATION_S = 1200.0
+"""The most time that a reply gets for its token limit alone."""
 MAX_ABANDONED = 3
 """How often a reply must fail to end, while the server answers others, to count as endless."""
 MAX_ABANDONED_BY_CHANCE = 10
@@ -143,6 +144,7 @@ class ReplyTimer:
             return
         now = time.monotonic()
         quiet_since = max(sent_at, self.replied_at, self._probed_at)
+        # Probe after about half of `timeout_s`, which leaves the other half for the answer.
         if now < quiet_since + 0.45 * self._timeout_s:
             return
         # A probe counts as progress, so a server that answers nothing else must not get more.
