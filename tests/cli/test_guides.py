@@ -24,9 +24,10 @@ def find_blocks(page, language):
     return re.findall(rf"(?ms)^```{language}\n(.*?)^```", (DOCS / page).read_text())
 
 
-def check_session(page, port, env):
+def check_session(page, port, env, *more_pages):
     """Compare the output with the page's. Rewards may differ by rounding on another processor."""
-    session = "".join(find_blocks(page, "pycon")).replace(":8000", f":{port}")
+    blocks = [block for each in (page, *more_pages) for block in find_blocks(each, "pycon")]
+    session = "".join(blocks).replace(":8000", f":{port}")
     steps = doctest.DocTestParser().get_examples(session)
     env = env | {"REWARD_CLUSTER_URL": f"localhost:{port}"}
     found = python("-c", RUN_SESSION, *(step.source for step in steps), env=env)
@@ -51,8 +52,9 @@ def test_the_sessions_of_the_clients_and_of_the_hook_print_what_is_shown(tmp_pat
     env = own_environment(tmp_path)
     port = free_port()
     with started(["serve", "tiny", f"--port={port}", "--drain=1"], env, tmp_path / "log"):
-        check_session("clients.md", port, env)
+        check_session("clients.md", port, env, "agents.md")
         check_session("trainers.md", port, env)
+        check_session("other-trainers.md", port, env)
         check_pipeline_replacements(port, env)
 
 
