@@ -1,4 +1,4 @@
-"""Execute each trainer's configuration from ops/docs/trainers.md with that trainer's code.
+"""Execute each trainer's configuration from the manual with that trainer's code.
 
 The trainers must be importable; `ops/test-trainers` installs pinned versions instead.
 The exit status is 1 if a trainer fails, or if a reward differs from plain Transformers.

@@ -13,7 +13,7 @@ from cluster.data.response import parse_response
 from cluster.errors import NotReady
 
 pytestmark = pytest.mark.usefixtures("url")
-GUIDE = (Path(__file__).parents[2] / "ops/docs/trainers.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "ops/docs/other-trainers.md").read_text()
 SYSTEM = {"role": "system", "content": "Be brief."}
 
 
@@ -31,7 +31,7 @@ class Base(ABC):
 def verifier(monkeypatch):
     module = SimpleNamespace(VerifierFunction=Base, VerificationResult=SimpleNamespace)
     monkeypatch.setitem(sys.modules, "open_instruct.ground_truth_utils", module)
-    source = re.search(r"(?s)### open-instruct\n.*?```python\n(.*?)```", GUIDE)[1]
+    source = re.search(r"(?s)## open-instruct\n.*?```python\n(.*?)```", GUIDE)[1]
     names = {}
     exec(source, names)
     [subclass] = [each for each in names.values() if each in Base.__subclasses__()]

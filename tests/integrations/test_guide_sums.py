@@ -12,11 +12,11 @@ import torch
 from cluster.data.trainer_values import get_trainer_reward
 
 pytestmark = pytest.mark.usefixtures("url")
-GUIDE = (Path(__file__).parents[2] / "ops/docs/trainers.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "ops/docs/other-trainers.md").read_text()
 
 
 def load(trainer):
-    source = re.search(rf"(?s)### {trainer}\n.*?```python\n(.*?)```", GUIDE)[1]
+    source = re.search(rf"(?s)## {trainer}\n.*?```python\n(.*?)```", GUIDE)[1]
     names = {}
     exec(source.replace("Qwen/Qwen3-8B", ""), names)
     return names["reward_func"], names["service"]

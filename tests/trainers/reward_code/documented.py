@@ -1,4 +1,4 @@
-"""Runs each trainer's code blocks from ops/docs/trainers.md with that trainer's own code.
+"""Runs each trainer's code blocks from the manual with that trainer's own code.
 
 Only the policy's name and the service's host are replaced in a block. Fixed responses stand in for
 the GPU generator.
@@ -34,7 +34,9 @@ from support import trainer_functions
 from trainers.reward_code import calls
 from transformers import modeling_utils  # noqa: F401  # before `stub` misleads it
 
-PAGE = Path(__file__).resolve().parents[3] / "ops/docs/trainers.md"
+DOCS = Path(__file__).resolve().parents[3] / "ops/docs"
+SHARED_PAGE = DOCS / "other-trainers.md"
+OWN_PAGES = {"TRL": DOCS / "trl.md", "verl": DOCS / "verl.md"}
 PROMPT = [{"role": "user", "content": "What is 7 + 5?"}]
 RESPONSES = ["7 + 5 = 12", "Bananas.", "It is 13, I think."]
 WITH_LONG = [*RESPONSES, "word " * 9000 + "end"]
@@ -44,8 +46,12 @@ Results = Iterator[tuple[str, list[float], float | None]]
 
 
 def read_blocks(trainer: str, policy: Any) -> list[str]:
-    """Return the code blocks under a trainer's heading."""
-    section = re.split(r"\n##+ ", PAGE.read_text().partition(f"\n### {trainer}\n")[2])[0]
+    """Return the code blocks of a trainer's own page, or else those under its heading."""
+    if trainer in OWN_PAGES:
+        section = OWN_PAGES[trainer].read_text()
+    else:
+        rest = SHARED_PAGE.read_text().partition(f"\n## {trainer}\n")[2]
+        section = re.split(r"\n##+ ", rest)[0]
     section = section.replace("Qwen/Qwen3-8B", policy.name_or_path)
     return re.findall(r"(?s)```\w+\n(.*?)```", section)
 
@@ -69,7 +75,7 @@ def read_flags(text: str) -> dict[str, str]:
 
 def read_row(trainer: str) -> str:
     """Return a trainer's row of the table of HTTP clients."""
-    row = PAGE.read_text().partition(f"\n| {trainer} | ")[2].partition("\n")[0]
+    row = SHARED_PAGE.read_text().partition(f"\n| {trainer} | ")[2].partition("\n")[0]
     return row.replace("http://host:8000", os.environ["REWARD_CLUSTER_URL"])
 
 
@@ -91,9 +97,9 @@ def subtract(totals: list[float], own: list[float]) -> list[float]:
 def run_verl(policy: Any) -> Results:
     from verl.experimental.reward_loop.reward_manager.registry import REWARD_MANAGER
 
-    _, first = read_blocks("verl", policy)  # check_turns.py trains with the first block.
-    details = (PAGE.parent / "reference/verl.md").read_text()
-    own_class, *others, _ = re.findall(r"(?s)```\w+\n(.*?)```", details)
+    # check_turns.py trains with the first block.
+    _, first, own_class, *others, _ = read_blocks("verl", policy)
+    details = OWN_PAGES["verl"].read_text()
     added, manager, function = (
         [word for word in read_arguments(block) if "=" in word] for block in (first, *others)
     )

@@ -4,8 +4,7 @@ import re
 
 import pytest
 from trainers.runs import POLICY, Run
-from trainers.under_run import GUIDE
-from trainers.with_verl.check_dapo import SCRIPT, serve_readme, total
+from trainers.with_verl.check_dapo import SCRIPT, read_plus_overrides, serve_readme, total
 
 MODES = {
     "colocate_async": [],
@@ -21,7 +20,7 @@ MODES = {
 
 @pytest.mark.parametrize("mode", MODES)
 def test_samples_of_older_weights_get_verls_own_reward_plus_the_models_share(mode, tmp_path):
-    added = re.findall(r"(?m)^ +(\+?reward\.\S+=\S+)", GUIDE)
+    added = read_plus_overrides()
     settings = [f"trainer.v1.trainer_mode={mode}", *MODES[mode]]
     with serve_readme(tmp_path, n_gpus=2) as service:
         run = Run(service, mode).start_verl(SCRIPT, *added, *settings, steps=4).finish()

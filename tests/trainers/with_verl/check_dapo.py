@@ -8,9 +8,9 @@ import yaml
 from trainers import reference
 from trainers.runs import PLAIN_GRPO, SLEEPING, TURNS, Run
 from trainers.service import REPOSITORY, serving
-from trainers.under_run import GUIDE
 
 README = (REPOSITORY / "README.md").read_text()
+GUIDE = (REPOSITORY / "ops/docs/verl.md").read_text()
 MAX_TOKENS = 38
 SCRIPT = [
     *PLAIN_GRPO,
@@ -19,6 +19,13 @@ SCRIPT = [
     "+reward.reward_kwargs.max_resp_len=16",
     "+reward.reward_kwargs.overlong_buffer_cfg={enable:true,len:8,penalty_factor:0.5,log:false}",
 ]
+
+
+def read_plus_overrides():
+    block = re.search(r"(?s)## With a resident model\n.*?```sh\n(.*?)```", GUIDE)[1]
+    added = re.findall(r"(?m)^ +(\+?reward\.\S+=\S+)", block)
+    assert len(added) == 2
+    return added
 
 
 def serve_readme(folder, n_gpus=1):
@@ -35,8 +42,7 @@ def service(tmp_path_factory):
 
 @pytest.fixture(scope="module", params=[TURNS, SLEEPING])
 def run(service, request):
-    added = re.findall(r"(?m)^ +(\+?reward\.\S+=\S+)", GUIDE)
-    assert len(added) == 2
+    added = read_plus_overrides()
     run = Run(service, request.param.rpartition(".")[2])
     run.takes_turns = request.param == TURNS
     run.pause_at("update-1", 1)
