@@ -24,7 +24,7 @@ UNSUPPORTED_VERL = (
     "verl_turns needs the trainers of verl 0.9 or 0.10. With verl 0.7.1 or later, run "
     "verl.trainer.main_ppo with reward.reward_manager.source=importlib "
     "reward.reward_manager.module.path=pkg://cluster.integrations.verl_plus; for older versions, "
-    "see the manual's reference for verl"
+    "see the manual's page on verl"
 )
 _SYNC_TRAINER = "verl.trainer.ppo.v1.trainer_sync:PPOTrainerSync"
 _OVERRIDDEN = [
