@@ -67,7 +67,7 @@ nav:
       - Monitoring: monitoring.md
       - Upgrading: upgrading.md
   - When it fails:
-      - Errors by message: troubleshooting.md
+      - Troubleshooting: troubleshooting.md
       - Failed samples and outages: failures.md
   - Files and training:
       - Files and evaluation: data.md
