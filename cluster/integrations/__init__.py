@@ -1,1 +1,1 @@
-"""Reward hooks for trainers, and the code they share. Importing a hook does not import its trainer."""
+"""Reward hooks, and the code that they share. Importing a hook does not import its trainer."""

@@ -55,8 +55,8 @@ def require_text_engine(config: EngineConfig) -> None:
     """Raise ConfigError if a model that scores a file or a policy's samples is to see images."""
     if config.images:
         raise ConfigError(
-            "engine.images is set, but files and training runs are scored only as text; remove "
-            "the setting, and score samples with images through a service or with OfflineScorer"
+            "engine.images is set, but without a service, samples are scored only as text; remove "
+            "the setting, or serve the model and use `score --url` or `annotate --app`"
         )
 
 

@@ -1,4 +1,4 @@
-"""Tiny random models that see images, drawings for them, and their rewards in plain Transformers."""
+"""Tiny random models that see images, drawings, and their rewards in plain Transformers."""
 
 import base64
 import io
