@@ -81,11 +81,11 @@ nav:
       - Reward heads: reference/heads.md
       - Checkpoints: reference/checkpoints.md
       - Numerics: reference/numerics.md
-      - Supported models: supported-models.md
+      - Supported models: reference/supported-models.md
       - Files: reference/files.md
       - Evaluation: reference/evaluation.md
       - Recordings: reference/recordings.md
-      - Training commands: reference/training.md
+      - Training commands: reference/training-commands.md
   - Generated:
       - Commands: commands.md
       - Settings: settings.md

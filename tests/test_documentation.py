@@ -58,7 +58,7 @@ def test_the_published_recipe_is_a_config():
     path = ROOT / "ops/examples/online_dpo.yaml"
     config = parse_config(DpoRun, read_yaml(path))
     assert config.dpo.stages * config.dpo.prompts * config.dpo.sampling.n == 480_000
-    assert path.read_text() in (DOCS / "reference/training.md").read_text()
+    assert path.read_text() in (DOCS / "reference/training-commands.md").read_text()
 
 
 def test_the_environment_table_names_existing_tests():

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "ops" / "docs" / "supported-models.md"
+PAGE = ROOT / "ops" / "docs" / "reference" / "supported-models.md"
 RESULTS = ROOT / "tests" / "engine" / "architectures.json"
 """What `measure` gave for each variant. The page summarizes it, and the tests compare with it."""
 BEGIN = "<!-- matrix: begin -->\n"

@@ -38,7 +38,7 @@ def test_the_recipes_can_be_launched_with_the_packaged_fsdp_file(name, monkeypat
 
 @pytest.mark.ray
 def test_trls_scripts_train_on_the_output_of_pairs_and_select(tmp_path, small_policy, lone_env):
-    page = (OPS / "docs/reference/training.md").read_text()
+    page = (OPS / "docs/reference/training-commands.md").read_text()
     block = re.search(r"(?s)```sh\npython generate.py [^\n]*\n(.*?)```", page)[1]
     folder = shutil.copytree(OPS / "examples/hand_over", tmp_path / "stage")
     write_lines(folder / "responses.jsonl", RESPONSES)

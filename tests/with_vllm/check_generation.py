@@ -12,7 +12,7 @@ from support.serve_command import COMMAND, Program
 from trainers import reference
 from trainers.runs import TIMEOUT_S
 
-PAGE = Path(__file__).resolve().parents[2] / "ops/docs/reference/training.md"
+PAGE = Path(__file__).resolve().parents[2] / "ops/docs/reference/training-commands.md"
 ON_A_CPU = " --enforce-eager --dtype float32 --max-model-len 128"
 VARIABLES = {
     "VLLM_NO_USAGE_STATS": "1",
