@@ -11,7 +11,7 @@ lack of memory is reported as such, and never switches a FlashAttention version 
 | attention | FlashAttention 3 or 4, `varlen` or `tiled`, `eager`, Transformers without packing |
 | layers | fused with Triton or native kernels, fused in plain torch, Transformers' layers |
 | norms and MLPs in Transformers' layers | Triton or native kernels, Transformers' modules |
-| batch invariance | shared prefixes, no shared prefixes, one conversation per forward pass |
+| batch invariance | shared prefixes, none, Transformers' norms and MLPs, one conversation a pass |
 | images | packed, Transformers without packing |
 | compilation, CUDA graphs | on if configured, off |
 """

@@ -129,7 +129,8 @@ def download_weights(snapshot: Snapshot) -> None:
 def _delete_abandoned_downloads(folder: Path) -> None:
     """Delete what killed processes have left of files that another has downloaded since.
 
-    The Hub client never resumes or deletes these parts, which would fill a shared volume.
+    The Hub client never resumes or deletes these parts, which would fill a shared volume. A part
+    is deleted only once its file is complete and it is older than `ABANDONED_AFTER_S`.
     """
     for part in (folder.parent.parent / "blobs").glob("*.incomplete"):
         blob = part.with_name(part.name.partition(".")[0])

@@ -2,6 +2,17 @@
 
 Jobs with a rhythm get their replicas ahead of each step, and release them after it. All other
 traffic is served by following the queue, with delays.
+
+- A step that is due gets enough replicas to score `HEADROOM` more than a recent step within
+  `acceptable_wait_s` after its last call, given how its calls arrived. A caller that sends only as
+  results return counts as sending everything at once.
+- They are ready shortly before the next step is expected, judging by the shortest recent pause or
+  by the job's cycle. The estimates ignore a single outlier, and the needs of several jobs add up.
+- Traffic without a rhythm gets `waiting_tokens / (target_drain_s * tokens_per_s)` replicas, and no
+  fewer than are busy. Once every such job has had three steps, only the replicas that their steps
+  need stay after the queue has drained.
+- While a trainer holds the other GPUs in placement groups, requests for replicas that got no GPU
+  are withdrawn once the queue does not need them. This needs `acceptable_wait_s`.
 """
 
 from __future__ import annotations
