@@ -49,7 +49,6 @@ CHATS = [
     [turn("user", WIDE, WIDE, "Compare them."), SAID],
     [turn("user", "Is", RED, "like", TALL), SAID],
     [turn("user", RED, "What is it?"), SAID, turn("user", TALL, "And this?"), SAID],
-    [turn("user", RED, "As SVG?"), SAID, turn("user", "Use no <image> tag."), SAID],
     [turn("user", "What is it?"), SAID],
 ]
 
@@ -167,6 +166,12 @@ def test_a_placeholder_that_the_policy_writes_stays_text(family, token, load):
     assert token in engine.encoder.decode_text(
         encoding.vocabulary_ids[encoding.prompt_len :].tolist(), True
     )
+
+
+def test_a_later_mention_of_the_tag_moves_no_image(load, find_folder):
+    chat = [turn("user", RED, "As SVG?"), SAID, turn("user", "Use no <image> tag."), SAID]
+    [result] = score(load(), [chat])
+    assert result.reward == pytest.approx(PlainModel(find_folder(FUSED)).score(chat), abs=2e-5)
 
 
 @pytest.mark.parametrize("per_turn", [False, True])
