@@ -18,9 +18,16 @@ class PolicyTokens:
         tokenizer: The trainer's tokenizer, which is not modified.
         template: The chat template that the trainer uses instead of the tokenizer's, if any.
         stop_ids: The ids that end generation, besides the tokenizer's EOS.
+        eos_ids: The same without a mere padding id, if `stop_ids` may have one.
     """
 
-    def __init__(self, tokenizer: Any, template: Any = None, stop_ids: Iterable[int] = ()) -> None:
+    def __init__(
+        self,
+        tokenizer: Any,
+        template: Any = None,
+        stop_ids: Iterable[int] = (),
+        eos_ids: Iterable[int] | None = None,
+    ) -> None:
         from cluster.engine.encoding.policy import build_policy_parser
 
         if template:
@@ -29,7 +36,7 @@ class PolicyTokens:
         self.tokenizer = tokenizer
         stop_ids = list(stop_ids)
         self.stop_ids = {*stop_ids, tokenizer.eos_token_id}
-        self.converter = Converter(build_policy_parser(tokenizer, stop_ids))
+        self.converter = Converter(build_policy_parser(tokenizer, stop_ids, eos_ids))
 
     def decode(self, ids: Sequence[int]) -> str:
         return decode_ids(self.tokenizer, ids)

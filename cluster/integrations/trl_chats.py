@@ -328,11 +328,12 @@ def _load_policy(trainer: Any) -> PolicyTokens:
 
 @lru_cache(maxsize=4)
 def _load_named_policy(name: str) -> PolicyTokens:
-    from cluster.engine.encoding.policy import find_stop_ids, load_policy_tokenizer
+    from cluster.engine.encoding.policy import find_eos_ids, find_stop_ids, load_policy_tokenizer
 
     find_converter(name)  # This loads the tokenizer under a lock.
     tokenizer = load_policy_tokenizer(name)
-    return PolicyTokens(tokenizer, stop_ids=find_stop_ids(tokenizer.name_or_path))
+    model = tokenizer.name_or_path
+    return PolicyTokens(tokenizer, stop_ids=find_stop_ids(model), eos_ids=find_eos_ids(model))
 
 
 @lru_cache(maxsize=4)

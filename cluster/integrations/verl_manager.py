@@ -65,7 +65,7 @@ class RewardManager:
     """
 
     def __init__(self, config: Any, tokenizer: Any, compute_score: Any = None, **_: Any) -> None:
-        from cluster.engine.encoding.policy import find_stop_ids
+        from cluster.engine.encoding.policy import find_eos_ids, find_stop_ids
 
         adopt_driver_variables()
         settings = config["reward"].get("reward_kwargs") or {}
@@ -83,8 +83,10 @@ class RewardManager:
         rollout = policy.get("rollout") or {}
         self._max_tokens = rollout.get("response_length")
         self._max_prompt_tokens = rollout.get("prompt_length")
-        stop_ids = find_stop_ids(model.get("path") or tokenizer.name_or_path)
-        tokens = PolicyTokens(tokenizer, model.get("custom_chat_template"), stop_ids)
+        path = model.get("path") or tokenizer.name_or_path
+        stop_ids = find_stop_ids(path)
+        eos_ids = find_eos_ids(path)
+        tokens = PolicyTokens(tokenizer, model.get("custom_chat_template"), stop_ids, eos_ids)
         self._tokenizer = tokens.tokenizer
         self._converter = tokens.converter
         self._decode = tokens.decode

@@ -206,7 +206,8 @@ def test_a_second_eos_ends_a_turn_and_a_mere_pad_does_not(pad):
     tokenizer.add_tokens([END, "[EOS]", "<unk>", "<|call|>", *roles], special_tokens=True)
     tokenizer.eos_token = END
     tokenizer.pad_token = pad
-    converter = Converter(build_policy_parser(tokenizer, tokenizer.encode("[EOS]")))
+    [eos] = tokenizer.encode("[EOS]")
+    converter = Converter(build_policy_parser(tokenizer, [eos, tokenizer.pad_token_id], [eos]))
     kimi = Kimi()
 
     def list_results(ending):

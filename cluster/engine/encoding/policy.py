@@ -42,7 +42,8 @@ def load_policy(policy: str) -> TemplateParser:
     """
     tokenizer = load_policy_tokenizer(policy)
     with _loading(policy):
-        return build_policy_parser(tokenizer, find_stop_ids(tokenizer.name_or_path))
+        model = tokenizer.name_or_path
+        return build_policy_parser(tokenizer, find_stop_ids(model), find_eos_ids(model))
 
 
 @lru_cache(maxsize=4)
@@ -90,6 +91,15 @@ def find_stop_ids(model: str) -> list[int]:
 
     The result is empty if the model cannot be found, as with a path that only the trainer reads.
     """
+    return _read_ids(model, ("eos_token_id", "pad_token_id"))
+
+
+def find_eos_ids(model: str) -> list[int]:
+    """Like `find_stop_ids`, but with the padding id only if generation also stops at it."""
+    return _read_ids(model, ("eos_token_id",))
+
+
+def _read_ids(model: str, keys: tuple[str, ...]) -> list[int]:
     try:
         folder = resolve_model_folder(EngineConfig(model=model))
     except ModelRefused:
@@ -97,19 +107,27 @@ def find_stop_ids(model: str) -> list[int]:
     ids: list[Any] = []
     for name in ("generation_config.json", "config.json"):
         config = json.loads((folder / name).read_bytes()) if (folder / name).is_file() else {}
-        for value in (config.get("eos_token_id"), config.get("pad_token_id")):
+        for value in map(config.get, keys):
             ids += value if isinstance(value, list) else [value]
     return [id_ for id_ in ids if isinstance(id_, int)]
 
 
-def build_policy_parser(tokenizer: Any, stop_ids: Iterable[int] = ()) -> TemplateParser:
-    """Return the parser for the text of a policy with this tokenizer and these stop tokens."""
+def build_policy_parser(
+    tokenizer: Any, stop_ids: Iterable[int] = (), eos_ids: Iterable[int] | None = None
+) -> TemplateParser:
+    """Return the parser for the text of a policy with this tokenizer and these stop tokens.
+
+    If `stop_ids` include a padding id, `eos_ids` are those at which generation really stops.
+    """
+    stop_ids = list(stop_ids)
     tokenizer = with_jinja_template(tokenizer)
     added = tokenizer.added_tokens_decoder
     stops = [added[id_].content for id_ in stop_ids if id_ in added]
     known = tokenizer.get_added_vocab()
     stops += [token for token in frames.PADDING_TOKENS if token in known]
     template = _build_template(tokenizer, stops, (), "think>" in str(tokenizer.chat_template))
+    if tokenizer.pad_token_id in (stop_ids if eos_ids is None else eos_ids):
+        template = replace(template, pad=None)
     return TemplateParser(replace(template, round_trip=partial(_round_trip, tokenizer)))
 
 
@@ -142,7 +160,7 @@ def _build_template(
         padding=tuple(filter(None, (tokenizer.eos_token, tokenizer.pad_token, *padding))),
         other_stops=tuple(stop for stop in other_stops if stop in tokens),
         skips_reasoning=skips_reasoning,
-        pad=None if tokenizer.pad_token in (tokenizer.eos_token, *padding) else tokenizer.pad_token,
+        pad=None if tokenizer.pad_token == tokenizer.eos_token else tokenizer.pad_token,
     )
 
 
