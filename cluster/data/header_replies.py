@@ -114,7 +114,7 @@ class HeaderReader:
     def _skip_closed_reasoning(self, text: str, position: int) -> int:
         """Skip the tag with which DeepSeek's header turns reasoning off."""
         is_closed = self._is_deepseek and text.startswith(_END_THINK, position)
-        return position + len(_END_THINK) * is_closed
+        return position + len(_END_THINK) if is_closed else position
 
     def _read(self, reply: str) -> Match:
         messages = list(self._list_messages(reply)) or [("result", "")]

@@ -509,7 +509,8 @@ class Engine:
         engine._activation_bytes = measure_activation_bytes(
             model, config, encoder.max_tokens, tower
         )
-        fallbacks = engine._own_fallbacks = (*engine.info.fallbacks, *model.fallbacks)
+        fallbacks = (*engine.info.fallbacks, *model.fallbacks)
+        engine._own_fallbacks = fallbacks
         engine.info = replace(engine.info, execution_plan=str(execution_plan), fallbacks=fallbacks)
         return engine
 

@@ -63,7 +63,8 @@ def load_tokenizer(config: EngineConfig) -> Any:
         ModelRefused: The tokenizer cannot be loaded, or it has no usable chat template.
     """
     tokenizer = read_tokenizer(config)
-    template = tokenizer.chat_template = select_template(config, tokenizer)
+    template = select_template(config, tokenizer)
+    tokenizer.chat_template = template
     head = resolve_custom_head(config)
     if head and head.template:
         template = tokenizer.chat_template = insert_tokenizer_template(template, head.template)

@@ -107,16 +107,19 @@ class Tower:
 
     def _list_blocks(self) -> Iterator[nn.Module]:
         for name, tower in self._body.named_children():
-            parts = tower.modules() if name in TOWERS else ()
-            for part in parts:
-                yield from part if isinstance(part, nn.ModuleList) else ()
+            if name not in TOWERS:
+                continue
+            for part in tower.modules():
+                if isinstance(part, nn.ModuleList):
+                    yield from part
 
 
 def _read_each(images: Sequence[ImageFile], read: Callable[[bytes], T]) -> dict[bytes, T]:
     """Return the result of `read` for each distinct image, by its digest. Raises BadImages."""
     results: dict[bytes, Any] = {}
     for image in dict.fromkeys(images):
-        result = results[image.digest] = catch_invalid(read, image.file)
+        result = catch_invalid(read, image.file)
+        results[image.digest] = result
         if isinstance(result, Tensor) and result.shape[1] != image.n_tokens:
             results[image.digest] = InvalidInput(
                 f"the model gives an image {result.shape[1]} tokens instead of the expected "
