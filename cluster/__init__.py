@@ -125,7 +125,7 @@ __all__ = [
     "train_reward_model",
     "verify",
 ]
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 _LAZY = {
     "AsyncHttpClient": "cluster.serving.client.http.async_client",
