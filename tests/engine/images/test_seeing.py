@@ -117,7 +117,7 @@ def test_a_reward_has_the_same_bits_alone_in_a_batch_and_from_the_cache(family, 
     assert alone(engine, encodings) == expected
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("family", TEMPLATES)
 @pytest.mark.parametrize(("compute", "bound"), [("model", 0.15), ("float32", 1e-4)])
 def test_weights_in_16_bits(family, compute, bound, find_folder, monkeypatch):
@@ -342,7 +342,7 @@ def test_a_failed_self_check_selects_the_forward_pass_of_transformers(
     assert found == pytest.approx(right, abs=0.15)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [FUSED, "qwen3_5", "idefics3"])
 def test_lora_on_the_language_model(family, find_folder, tmp_path):
     base = find_folder(family)
