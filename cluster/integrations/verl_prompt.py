@@ -6,6 +6,7 @@ the response, and a cut can damage both. No text of an earlier turn may become t
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from cluster.data.conversation import check_messages
@@ -14,6 +15,7 @@ from cluster.data.text.generation import THINK, strip_empty_reasoning
 from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.data.text.template_parser import TemplateParser
 from cluster.errors import InvalidInput
+from cluster.types import Message
 
 
 def repair_cut_prompt(converter: Converter, prompt: str, messages: Any) -> str:
@@ -25,8 +27,10 @@ def repair_cut_prompt(converter: Converter, prompt: str, messages: Any) -> str:
     assert parser is not None
     prefill = _read_prefill(converter, parser, prompt)
     kept = parser.find_prefill(prompt) if prefill is None else prefill
-    if not _ends_with_question(parser, prompt.removesuffix(kept), messages):
-        kept = _drop_earlier_text(parser, kept)
+    checked = check_messages(messages, allow_media=True)
+    if not _ends_with_question(parser, prompt.removesuffix(kept), checked):
+        continued = _find_continued_text(kept, checked[-1])
+        kept = _drop_earlier_text(parser, kept.removesuffix(continued)) + continued
     if prefill is None:
         return parser.markup.header + kept
     if kept == prefill:
@@ -50,13 +54,20 @@ def _read_prefill(converter: Converter, parser: TemplateParser, prompt: str) -> 
     return parsed[1] if parsed else parser.find_prefill(prompt)
 
 
-def _ends_with_question(parser: TemplateParser, text: str, messages: Any) -> bool:
+def _ends_with_question(parser: TemplateParser, text: str, messages: Sequence[Message]) -> bool:
     """Return whether `text` ends with the last message, a user's, and with no earlier one."""
-    checked = check_messages(messages, allow_media=True)
-    questions = [each["content"].strip() for each in checked if each["role"] == "user"]
+    questions = [each["content"].strip() for each in messages if each["role"] == "user"]
     before = text.removesuffix(parser.markup.header).rstrip()
     matches = [before.endswith(question) for question in questions]
-    return checked[-1]["role"] == "user" and matches[-1] and not any(matches[:-1])
+    return messages[-1]["role"] == "user" and matches[-1] and not any(matches[:-1])
+
+
+def _find_continued_text(prefill: str, last: Message) -> str:
+    """Return the end of `prefill` that is the last message, if the policy continues that."""
+    text = last["content"].strip() if last["role"] == "assistant" else ""
+    if not text or not prefill.rstrip().endswith(text):
+        return ""
+    return prefill[prefill.rindex(text) :]
 
 
 def _drop_earlier_text(parser: TemplateParser, prefill: str) -> str:

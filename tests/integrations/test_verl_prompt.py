@@ -117,6 +117,15 @@ async def test_a_prefill_after_the_last_question_stays(read, n_cut, n_spare):
 
 
 @pytest.mark.parametrize("n_cut", [0, 2])
+async def test_a_final_answer_that_the_policy_continues_stays_its_prefill(read, n_cut):
+    tokenizer = make_tokenizer("qwen2_5")
+    messages = [*CHAT, answer("Well. ")]
+    ids = tokenizer.encode(render(tokenizer) + "Well. ")[n_cut:]
+    chat = await read(build(tokenizer), tokenizer, ids, messages=messages)
+    assert chat.messages[-1] == answer(f"Well. {SAID}")
+
+
+@pytest.mark.parametrize("n_cut", [0, 2])
 async def test_the_templates_own_prefill_stays(read, n_cut):
     tokenizer = copy.deepcopy(make_tokenizer("qwen2_5"))
     tokenizer.chat_template += "{% if add_generation_prompt %}Well. {% endif %}"
