@@ -57,9 +57,18 @@ def _read_prefill(converter: Converter, parser: TemplateParser, prompt: str) -> 
 def _ends_with_question(parser: TemplateParser, text: str, messages: Sequence[Message]) -> bool:
     """Return whether `text` ends with the last message, a user's, and with no earlier one."""
     questions = [each["content"].strip() for each in messages if each["role"] == "user"]
-    before = text.removesuffix(parser.markup.header).rstrip()
+    before = _strip_header(parser, text).rstrip()
     matches = [before.endswith(question) for question in questions]
     return messages[-1]["role"] == "user" and matches[-1] and not any(matches[:-1])
+
+
+def _strip_header(parser: TemplateParser, text: str) -> str:
+    """Remove a final header of the policy's turn, and the empty reasoning that may follow it."""
+    header = parser.markup.header.rstrip()
+    if not header:
+        return text
+    before, _, after = text.rpartition(header)
+    return before if _has_only_tags(after) else text
 
 
 def _find_continued_text(prefill: str, last: Message) -> str:

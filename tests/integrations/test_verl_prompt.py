@@ -116,6 +116,13 @@ async def test_a_prefill_after_the_last_question_stays(read, n_cut, n_spare):
     assert chat.messages[-1] == answer(f"Well. {SAID}")
 
 
+async def test_a_prefill_after_empty_reasoning_stays(read):
+    tokenizer = make_tokenizer("qwen3")
+    ids = tokenizer.encode(render(tokenizer) + "<think>\n\n</think>\n\nWell. ")
+    chat = await read(build(tokenizer), tokenizer, ids)
+    assert chat.messages[-1] == answer(f"Well. {SAID}")
+
+
 @pytest.mark.parametrize("n_cut", [0, 2])
 async def test_a_final_answer_that_the_policy_continues_stays_its_prefill(read, n_cut):
     tokenizer = make_tokenizer("qwen2_5")
