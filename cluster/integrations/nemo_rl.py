@@ -27,7 +27,7 @@ import ray
 from cluster.data.converter import BUILT_IN, Converter, Reading
 from cluster.data.final_answer import has_reasoning
 from cluster.data.results import catch_invalid
-from cluster.data.text.generation import continue_turn
+from cluster.data.text.generation import continue_turn, strip_empty_reasoning
 from cluster.integrations.answer_only import (
     NAME_THE_POLICY,
     TagAttempt,
@@ -170,7 +170,8 @@ def _restore_reasoning(message: Mapping[str, Any], policy: str) -> Mapping[str, 
     generation = load_policy(policy).generation
     body = generation.strip_stops(written or "")
     turn = generation.read(body)
-    has_channel = turn["content"] != body  # Its reasoning may be empty.
+    # A channel's reasoning may be empty. A `</think>` stays, to close the prompt's tag.
+    has_channel = turn["content"] != body and strip_empty_reasoning(body) == body
     return {**message, **turn} if has_channel or has_reasoning(turn) else message
 
 

@@ -137,6 +137,14 @@ def test_an_empty_channel_leaves_no_name_in_the_answer(send):
     assert send(by_trl, one).text == "36."
 
 
+def test_nemo_rl_keeps_the_tag_that_closes_empty_reasoning(send, monkeypatch, tmp_path):
+    one = make_rollout("glm4_7", False)  # Its template also writes `</think>` to skip reasoning.
+    one.tokenizer.save_pretrained(tmp_path)
+    monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(tmp_path))
+    one.write("</think>36.<|user|>")
+    assert send(by_nemo_rl, one).answer == "36."
+
+
 def test_a_hosted_judge_is_not_a_reward_model(serve, send):
     serve(HOSTED)
     assert not send(by_trl, make_rollout(OPENS, True)).finished
