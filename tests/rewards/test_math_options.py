@@ -100,5 +100,17 @@ def test_only_a_capital_up_to_j_is_an_option(reference, letter):
     assert grade(f"\\boxed{{\\text{{{letter}. The kidney}}}}", reference) == 0
 
 
+@pytest.mark.parametrize(
+    "numerals", ["I, III", "I, III and IV", "(I), (II)", "(I) (IV)", "I - III"]
+)
+def test_a_list_of_roman_numerals_is_not_option_i(numerals):
+    assert grade(f"\\boxed{{\\text{{{numerals}}}}}", "I") == 0
+
+
+@pytest.mark.parametrize(("choice", "letter"), [("I. II only", "I"), ("B - III only", "B")])
+def test_an_options_text_may_be_a_roman_numeral(choice, letter):
+    assert grade(f"\\boxed{{\\text{{{choice}}}}}", letter) == 1
+
+
 def test_an_option_that_repeats_up_to_the_token_limit_is_graded():
     assert grade("The correct option is C.\n" * 1000, "C") == 1

@@ -44,6 +44,8 @@ _CONTINUATION = re.compile(
     r"|\\(?:times|cdot|div|pm|cup|cap|lor|land|in|to|[lgn]eq?)\b)"
 )
 """Matches what makes the label before it a part of a list, a condition or a formula."""
+_NUMERALS = re.compile(r"I[ )]*+[,;(\u2013\u2014-][ (]*+(?:III?|I?V)\b")
+"""Matches a list or a range of Roman numerals, whose `I` is no option."""
 _SENTENCE_END = re.compile(rf"[.!?]\s|[\n{_CLOSE}]")
 _GUESS = r"maybe|perhaps|possibly|alternatively"
 _DOUBT = re.compile(
@@ -81,6 +83,8 @@ def find_option(response: str) -> str | None:
         return None
     mark, label = chosen[-1]
     if _is_doubted(text, mark) or not _stands(text[label.end() :]):
+        return None
+    if _NUMERALS.match(text, max(label.start(1), label.start(2))):
         return None
     letters = {each[1] or each[2] for _, each in chosen} | _find_letters(text[label.end() :])
     for each, end in zip(marks, ends, strict=True):
