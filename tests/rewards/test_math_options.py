@@ -101,7 +101,8 @@ def test_only_a_capital_up_to_j_is_an_option(reference, letter):
 
 
 @pytest.mark.parametrize(
-    "numerals", ["I, III", "I, III and IV", "(I), (II)", "(I) (IV)", "I - III"]
+    "numerals",
+    ["I, III", "I, III and IV", "(I), (II)", "(I) (IV)", "I - III", "I, VIII", "(I), (IX)"],
 )
 def test_a_list_of_roman_numerals_is_not_option_i(numerals):
     assert grade(f"\\boxed{{\\text{{{numerals}}}}}", "I") == 0

@@ -44,7 +44,7 @@ _CONTINUATION = re.compile(
     r"|\\(?:times|cdot|div|pm|cup|cap|lor|land|in|to|[lgn]eq?)\b)"
 )
 """Matches what makes the label before it a part of a list, a condition or a formula."""
-_NUMERALS = re.compile(r"I[ )]*+[,;(\u2013\u2014-][ (]*+(?:III?|I?V)\b")
+_NUMERALS = re.compile(r"I[ )]*+[,;(\u2013\u2014-][ (]*+[IVX]++\b")
 """Matches a list or a range of Roman numerals, whose `I` is no option."""
 _SENTENCE_END = re.compile(rf"[.!?]\s|[\n{_CLOSE}]")
 _GUESS = r"maybe|perhaps|possibly|alternatively"
