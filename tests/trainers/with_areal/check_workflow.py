@@ -35,7 +35,8 @@ def test_concurrent_episodes_get_their_own_rewards(module, policy):
         prompt = [user(f"What is {i} + 5?")]
         is_right = i % 3 == 0
         response = rf"It is \boxed{{{i + 5 if is_right else i}}}."
-        episodes.append(Episode({"messages": prompt, "answer": str(i + 5)}, response))
+        row = {"messages": prompt, "answer": str(i + 5), "prompt": "a column of the dataset"}
+        episodes.append(Episode(row, response))
         expected.append(compute_reward(prompt, response, is_right))
     episodes.append(Episode(episodes[0].row, WITH_LONG[-1]))
 
