@@ -49,7 +49,8 @@ def configs(tmp_path_factory, small_policy, random_checkpoint):
         replace(base, model=str(small_policy)),
         replace(base, checkpoint_every=1),
         replace(base, model=str(deep), lora=LoraSettings(rank=2)),
-        replace(base, model=str(falcon)),
+        # Without centering, the last norm's bias has no gradient, and Adam amplifies rounding.
+        replace(base, model=str(falcon), center_rewards_coefficient=0.01),
     )
     return dict(zip(CASES, configs, strict=True))
 
