@@ -170,8 +170,8 @@ class EngineConfig(Stored):
     assistant turn. A response that ends in its reasoning fails, so `if_failed` applies. Rules and
     functions still get the reasoning, and token ids are scored as they are."""
     images: bool = False
-    """Show the model a sample's images. It must be Qwen2-VL, Qwen2.5-VL, Qwen3-VL, Qwen3.5 or
-    SmolVLM. In `rewards`, also set `media: send` for each entry that is to see them."""
+    """Show the model a sample's images. It must be Qwen2-VL, Qwen2.5-VL, a dense Qwen3-VL or
+    Qwen3.5, or SmolVLM. In `rewards`, also set `media: send` for each entry that is to see them."""
     image_processor: Mapping[Text, Any] = field(default_factory=dict, hash=False)
     """Settings that replace those of the checkpoint's image processor, such as
     `{max_pixels: 1003520}` for Qwen or `{do_image_splitting: false}` for SmolVLM."""

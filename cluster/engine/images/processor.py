@@ -136,8 +136,8 @@ def _require_support(config: EngineConfig, model_config: Any) -> None:
     if model_type not in IMAGE_TYPES or getattr(model_config, "auto_map", None):
         raise ModelRefused(
             f"{config.model!r} ({model_type}) cannot be served with `images`, which needs "
-            "Qwen2-VL, Qwen2.5-VL, Qwen3-VL, Qwen3.5 or SmolVLM with its vision tower and without "
-            "custom code. Remove that setting, or run the model as a judge on a server"
+            "Qwen2-VL, Qwen2.5-VL, a dense Qwen3-VL or Qwen3.5, or SmolVLM, with its vision tower "
+            "and without custom code. Remove that setting, or run the model as a judge on a server"
         )
     if find_spec("PIL") is None:
         raise ModelRefused(f"`images` needs Pillow; run: {install_hint('data')}")
