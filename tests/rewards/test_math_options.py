@@ -18,7 +18,8 @@ CHOICES = [
     "B", "(B)", "B)", "B.", "B. The kidney", "B: the kidney", "B) The kidney", "Option B",
     "(B) Anglo-Saxon kings", "B (the kidney)", "B - the kidney", "\\textbf{(B)}\\ 36",
     "\\textbf{(B) }\\frac{1}{2}", "(B) -5", "B. A fall in prices", "B. 250 J",
-    "B. I and II only", "B. Not enough data", "B. Heat or light",
+    "B. I and II only", "B. Not enough data", "B. Heat or light", "B - kidney", "B - Yes",
+    "B - DNA",
 ]  # fmt: skip
 NO_CHOICES = [
     "(B) or (D)", "B or D", "B, D", "B/D", "(B) and (D)", "(B), D", "B. D.",
@@ -111,6 +112,13 @@ def test_a_list_of_roman_numerals_is_not_option_i(numerals):
 @pytest.mark.parametrize(("choice", "letter"), [("I. II only", "I"), ("B - III only", "B")])
 def test_an_options_text_may_be_a_roman_numeral(choice, letter):
     assert grade(f"\\boxed{{\\text{{{choice}}}}}", letter) == 1
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_letter_minus_a_product_is_not_an_option(place):
+    formulas = ["E - mgh", "(E) - mgh", "E - nRT", "E - abc", "E - GMm/r", "E - mgh \\sin x"]
+    texts = [place.replace("@", formula) for formula in formulas]
+    assert [text for text in texts if grade(text, "E")] == []
 
 
 def test_an_option_that_repeats_up_to_the_token_limit_is_graded():

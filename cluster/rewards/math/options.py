@@ -38,9 +38,11 @@ _LABEL = re.compile(
     rf"|(?=[\n{_CLOSE}]|\Z|(?:[,\u2013\u2014-] | \(){_WORD}| (?:because|since)\b)))"
 )
 """Matches `(B)`, `B)`, `B.` and `B:`, or a bare letter that cannot begin a sentence or formula."""
+_PRODUCT = r"(?![A-Z][a-z]{2}|[A-Z]{3})[A-Za-z]{3}(?![^\W\d_]| [^\W\d_]{2})"
+"""Matches three lone letters such as `mgh` or `nRT`, unless they are cased like `Yes` or `DNA`."""
 _CONTINUATION = re.compile(
     rf"[\s.,:;({_CLOSE}]*+(?:(?i:or|and|nor|vs|versus|unless|if)\b|[或和])"
-    rf"| ?(?:[=^_/*&|<>\xd7]|\+ |- (?!{_WORD})"
+    rf"| ?(?:[=^_/*&|<>\xd7]|\+ |- (?!{_WORD})|- {_PRODUCT}"
     r"|\\(?:times|cdot|div|pm|cup|cap|lor|land|in|to|[lgn]eq?)\b)"
 )
 """Matches what makes the label before it a part of a list, a condition or a formula."""
