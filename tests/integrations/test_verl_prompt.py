@@ -138,4 +138,5 @@ async def test_the_templates_own_prefill_stays(read, n_cut):
     tokenizer.chat_template += "{% if add_generation_prompt %}Well. {% endif %}"
     ids = tokenizer.encode(render(tokenizer))[n_cut:]
     chat = await read(build(tokenizer), tokenizer, ids)
+    assert chat.messages[-1] == answer(f"Well. {SAID}")
     assert chat == await read(build(tokenizer, limit=None), tokenizer, ids)

@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -137,7 +138,7 @@ def test_serve_run_fuses_two_adapters_and_gives_groups_the_same_bits(tmp_path, h
     print(status)
     for name in folders:
         assert f"execution plan of adapter {name}: fused native layers" in status
-    assert "prefix cache hits 0 " not in " ".join(status.split())
+    assert re.search(r"prefix cache hits\s+[1-9]", status)
 
 
 def test_a_service_gives_an_adapter_the_eos_that_its_base_skips(tmp_path):

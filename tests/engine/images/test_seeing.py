@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import socket
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
@@ -271,10 +272,13 @@ def test_what_is_too_large_is_rejected_before_a_pixel_is_decoded(
 
 def test_the_encoder_opens_no_path_or_url(load, tmp_path):
     RED.save(path := tmp_path / "red.png")
-    sources = str(path), "http://127.0.0.1:9/red.png"
-    chats = [[{"role": "user", "content": "Hi", "images": [each]}, SAID] for each in sources]
-    results = load().encoder.encode_all(chats)
+    with socket.socket() as unserved:
+        unserved.bind(("127.0.0.1", 0))
+        sources = str(path), f"http://127.0.0.1:{unserved.getsockname()[1]}/red.png"
+        chats = [[{"role": "user", "content": "Hi", "images": [each]}, SAID] for each in sources]
+        results = load().encoder.encode_all(chats)
     assert [type(each) for each in results] == [IncompleteInput] * 2
+    assert all("opens no path or URL" in each.message for each in results)
     assert isinstance(score(load(), chats[:1])[0], Score)  # This is the caller's process.
 
 

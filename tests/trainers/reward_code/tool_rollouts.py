@@ -108,6 +108,7 @@ def call_verl_tool_loop(
         "multi_turn.format": family.tool_format,
         "multi_turn.function_tool_path": file,
         "multi_turn.max_parallel_calls": 2,
+        # verl 0.10 stops if its own tokens between turns differ from the template's.
         "multi_turn.tokenization_sanity_check_mode": "disable",
     }
     overrides = [f"actor_rollout_ref.rollout.{key}={value}" for key, value in settings.items()]
