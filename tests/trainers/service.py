@@ -16,6 +16,7 @@ from support.serve_command import Program
 from support.serving import config_file, until
 
 from cluster.serving.deployment.local_cluster import free_port
+from cluster.serving.runtime.ray_patches import LOOPBACK_HOST
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SHARED = REPOSITORY / "cluster/assets/configs/serve_shared.yaml"
@@ -68,18 +69,19 @@ class Service:
     def start_nodes(self, nodes):
         """Start a node for each dict of `ray start` options, and connect this process."""
         port = free_port()
-        address = f"127.0.0.1:{port}"
+        # A joining node would replace 127.0.0.1 with an address on which the head may not listen.
+        head = f"{LOOPBACK_HOST}:{port}"
         for i, node in enumerate(nodes):
             options = node | {"object-store-memory": 2**28, "dashboard-agent-listen-port": 0}
             options |= {"min-worker-port": 0, "max-worker-port": 0}
             options["node-ip-address"] = f"127.0.0.{i + 1}"
-            options |= {"address": address} if i else {"port": port, "include-dashboard": "false"}
+            options |= {"address": head} if i else {"port": port, "include-dashboard": "false"}
             flags = [f"--{key}={value}" for key, value in options.items()] + ["--head"] * (not i)
             words = [*RAY, "start", "--block", *flags]
             log = self.folder / f"node-{i}.log"
             may_join = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1"} if i else {}
             self.spawn(words, log, **may_join).wait_for("Ray runtime started")
-        os.environ["RAY_ADDRESS"] = address
+        os.environ["RAY_ADDRESS"] = f"127.0.0.1:{port}"
         self.stack.enter_context(ray.init(log_to_driver=False))
 
     def start(self):
