@@ -40,8 +40,8 @@ settings.load_profile("busy")
 # Only the `hub_model` fixture uses the network, and only if the user has not turned it off.
 os.environ.setdefault("USER_HF_HUB_OFFLINE", os.environ.get("HF_HUB_OFFLINE", "0"))
 os.environ["HF_HUB_OFFLINE"] = "1"
-# Test clusters listen on loopback and use no authentication. Ray reads the mode once per process,
-# and its default would write a token into the home folder.
+# Test clusters use no authentication. Ray reads the mode once per process, and its default would
+# write a token into the home folder.
 os.environ["RAY_AUTH_MODE"] = "disabled"
 os.environ.update(QUIET)
 os.environ["PYTHONFAULTHANDLER"] = "1"  # A program that crashes prints its stacks.

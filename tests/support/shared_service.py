@@ -6,6 +6,7 @@ The fixtures import their dependencies lazily, because most tests do not start R
 import inspect
 import logging
 import os
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -62,7 +63,7 @@ def ray_cluster(http_port):
     from ray.cluster_utils import Cluster
 
     from cluster.serving.http.proxy_errors import enable_proxy_errors
-    from cluster.serving.runtime.ray_patches import reserve_agent_ports
+    from cluster.serving.runtime.ray_patches import patch_local_head, reserve_agent_ports
     from cluster.serving.runtime.ray_session import leave
 
     enable_proxy_errors()
@@ -78,7 +79,10 @@ def ray_cluster(http_port):
     auth = dict.fromkeys(
         {"enable_token_auth"} & inspect.signature(Cluster).parameters.keys(), False
     )
-    with pytest.MonkeyPatch.context() as patch:  # its processes import functions of `support`
+    is_loopback = os.environ.get("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER") == "0"
+    binding = patch_local_head(loopback=True) if is_loopback else nullcontext()
+    with binding, pytest.MonkeyPatch.context() as patch:
+        # Its processes import functions of `support`.
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
         with reserve_agent_ports(), mock.patch("ray._private.utils.write_ray_address"):
             cluster = Cluster(initialize_head=True, head_node_args=head, **auth)
