@@ -18,7 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from support.forking import steady  # noqa: F401
 from support.gpus import hide_gpus
-from support.serve_command import QUIET, offline_home
+from support.serve_command import LOOPBACK, QUIET, offline_home
 
 pytest_plugins = [
     "support.ast_parse",
@@ -43,7 +43,7 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 # Test clusters use no authentication. Ray reads the mode once per process, and its default would
 # write a token into the home folder.
 os.environ["RAY_AUTH_MODE"] = "disabled"
-os.environ.update(QUIET)
+os.environ.update(QUIET | LOOPBACK)
 os.environ["PYTHONFAULTHANDLER"] = "1"  # A program that crashes prints its stacks.
 # The test models are too small to gain from a second thread. tests/engine uses several.
 os.environ["OMP_NUM_THREADS"] = "1"

@@ -19,7 +19,15 @@ import psutil
 import pytest
 from support.plain_ray import brought_by
 from support.processes import frozen
-from support.serve_command import TEST_TIMEOUT_S, own_environment, python, ray_node, run, started
+from support.serve_command import (
+    LOOPBACK,
+    TEST_TIMEOUT_S,
+    own_environment,
+    python,
+    ray_node,
+    run,
+    started,
+)
 from support.serving import config_file, until
 
 from cluster.serving.deployment.local_cluster import free_port
@@ -36,7 +44,8 @@ for path in sys.argv[1:]:
 
 @pytest.fixture(scope="module")
 def env(tmp_path_factory):
-    return own_environment(tmp_path_factory.mktemp("home"))
+    """The service must keep to loopback by itself, and callers with a network address must join."""
+    return own_environment(tmp_path_factory.mktemp("home"), loopback=False)
 
 
 @pytest.fixture(scope="module")
@@ -124,7 +133,8 @@ def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, 
     readme.write_text(code_block("README.md", "= connect()"))
     text = python("-c", RUN_SCRIPTS, readme, ROOT / "ops/examples/async_trainer.py", env=env)
     # This one starts a Ray of its own, and finds the service on its machine.
-    text += python(ROOT / "ops/examples/ppo_trainer.py", env=env | {"RAY_ADDRESS": "local"})
+    own_ray = env | LOOPBACK | {"RAY_ADDRESS": "local"}
+    text += python(ROOT / "ops/examples/ppo_trainer.py", env=own_ray)
     better, worse = map(float, re.findall(f"^{NUMBER}$", text, re.M))
     assert better > worse
     lines = [rf"advantage \+{NUMBER}", rf"\[{NUMBER}, {NUMBER}, {NUMBER}\]", f"stream: .* {NUMBER}"]

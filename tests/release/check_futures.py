@@ -106,6 +106,7 @@ def test_the_same_file_runs_under_run(python, env):
 
 
 def test_workers_on_other_nodes_reach_the_drivers_loopback(python, env, tmp_path):
+    env = env | {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1"}  # Each node needs its own address.
     port = free_port()
     ray = [python.with_name("ray")]
     start = ["start", "--block", "--num-cpus=1", f"--object-store-memory={2**27}"]

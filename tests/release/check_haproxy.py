@@ -55,7 +55,8 @@ def _own_network():
 @pytest.fixture(scope="module")
 def service(tmp_path_factory):
     home = tmp_path_factory.mktemp("home")
-    env = own_environment(home) | SWITCH | {"REWARD_CLUSTER_KEYS": KEY, "FORK_SERVERS": ""}
+    env = own_environment(home, loopback=False) | SWITCH
+    env |= {"REWARD_CLUSTER_KEYS": KEY, "FORK_SERVERS": ""}
     port = free_port()
     changes = {
         "http_options.port": port,
@@ -212,7 +213,7 @@ def test_a_cluster_with_both_switches_takes_a_job_and_then_a_service(lone_env, t
     """Only the cluster has the switches, as on Kubernetes."""
     ray_port = free_port()
     http_port = free_port()
-    env = lone_env | {"RAY_AUTH_MODE": "disabled", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+    env = lone_env | {"RAY_AUTH_MODE": "disabled"}
     head = ["start", "--head", "--block", "--node-ip-address=127.0.0.1", f"--port={ray_port}"]
     head += ["--include-dashboard=false", "--num-cpus=4", "--object-store-memory=200000000"]
     address = f"--address=127.0.0.1:{ray_port}"

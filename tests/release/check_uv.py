@@ -89,7 +89,6 @@ def env(tmp_path_factory):
         "PATH": f"{Path(sys.executable).resolve().parent}:{os.environ['PATH']}",
         "UV_CONSTRAINT": str(ROOT / "ops/constraints.txt"),
         "UV_EXCLUDE": str(home / "excluded.txt"),
-        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     }
     inherited = ("PYTHONPATH", "FORK_SERVERS", "VIRTUAL_ENV", "CONDA_PREFIX")
     return {name: value for name, value in variables.items() if name not in inherited}

@@ -34,7 +34,8 @@ def share(response="Hello"):
 def install(home):
     """Return the variables of a user who has installed the service as the guide does."""
     (home / "reward-env").symlink_to(sys.prefix)
-    return own_environment(home) | {"PATH": f"{sys.prefix}/bin:{os.environ['PATH']}"}
+    env = own_environment(home, loopback=False)  # The job starts its own Ray.
+    return env | {"PATH": f"{sys.prefix}/bin:{os.environ['PATH']}"}
 
 
 def list_processes(folder):

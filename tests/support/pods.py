@@ -11,6 +11,17 @@ SPEC = yaml.safe_load(MANIFEST.read_text())["spec"]
 HEAD = SPEC["rayClusterConfig"]["headGroupSpec"]
 WORKERS, SERVICE = SPEC["rayClusterConfig"]["workerGroupSpecs"]
 API_KEY = "key-from-the-secret"
+# `ray start` refuses to add a node to a cluster on loopback, so hide that mode from it alone.
+RAY_COMMAND = """
+from types import SimpleNamespace
+from ray.scripts import scripts
+from cluster.serving.runtime.ray_patches import reserve_agent_ports
+
+constants = vars(scripts.ray_constants) | {"ENABLE_RAY_CLUSTER": True}
+scripts.ray_constants = SimpleNamespace(**constants)
+with reserve_agent_ports():
+    scripts.main()
+"""
 
 
 def container_of(group):
@@ -39,5 +50,4 @@ def start_pod(group, env, log, **flags):
     pod_env["REWARD_CLUSTER_ADMIN_KEYS"] = f"admin-{API_KEY}"
     del pod_env["HF_TOKEN"]  # The secret need not have it.
     pod_env["HF_HOME"] = str(log.parent)
-    ray_cli = [sys.executable, str(MANIFEST.parents[1] / "autoscaling/patient_nodes.py")]
-    return ray_node(arguments, env | pod_env, log, ray_cli)
+    return ray_node(arguments, env | pod_env, log, [sys.executable, "-c", RAY_COMMAND])

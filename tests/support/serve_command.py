@@ -29,6 +29,8 @@ QUIET = {
 }
 """Settings that reduce Ray's periodic reports, which use much of an idle service's CPU time, and
 that let Ray start on a busy machine."""
+LOOPBACK = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+"""Ray's single-machine mode, in which it listens on loopback only."""
 THROUGHPUT = "RAY_SERVE_THROUGHPUT_OPTIMIZED"
 HAPROXY = "RAY_SERVE_ENABLE_HA_PROXY"
 programs = []
@@ -41,9 +43,14 @@ def offline_home(folder):
     return str(folder)
 
 
-def own_environment(folder):
-    """Return a new user's environment, with its home and temporary folder in `folder`."""
+def own_environment(folder, *, loopback=True):
+    """Return a new user's environment, with its home and temporary folder in `folder`.
+
+    Without `loopback`, a Ray that the product has not started listens on all interfaces.
+    """
     env = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")} | QUIET
+    if loopback:
+        env |= LOOPBACK
     if THROUGHPUT in os.environ:  # ops/test-switches runs the core tests in this mode.
         env[THROUGHPUT] = os.environ[THROUGHPUT]
     (folder / "tmp").mkdir(exist_ok=True)

@@ -6,7 +6,6 @@ The fixtures import their dependencies lazily, because most tests do not start R
 import inspect
 import logging
 import os
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -79,9 +78,7 @@ def ray_cluster(http_port):
     auth = dict.fromkeys(
         {"enable_token_auth"} & inspect.signature(Cluster).parameters.keys(), False
     )
-    is_loopback = os.environ.get("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER") == "0"
-    binding = patch_local_head(loopback=True) if is_loopback else nullcontext()
-    with binding, pytest.MonkeyPatch.context() as patch:
+    with patch_local_head(loopback=True), pytest.MonkeyPatch.context() as patch:
         # Its processes import functions of `support`.
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
         with reserve_agent_ports(), mock.patch("ray._private.utils.write_ray_address"):

@@ -31,7 +31,7 @@ def installed(home):
     (packages / "pins.pth").write_text(f"import sys; sys.path.insert(0, {pins!r})\n{others}")
     env = own_environment(home) | VARIABLES | {"PATH": f"{python.parent}:{os.environ['PATH']}"}
     env["PYTHONPATH"] = env["PYTHONPATH"].removesuffix(f":{REPOSITORY}")
-    env |= {"RAY_AUTH_MODE": "disabled", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+    env |= {"RAY_AUTH_MODE": "disabled"}
     assert "needs the whole" in run(["-Pm", "cluster", "serve"], env, program=[python]).stderr
     # `run` kills what its service has started, a few seconds after it returns. That must not
     # include the fork server of `.venv`, in which the next command is running by then.

@@ -23,7 +23,7 @@ from support.jobs import (
     script,
     share,
 )
-from support.serve_command import python, ray_node, run
+from support.serve_command import LOOPBACK, python, ray_node, run
 from support.serving import until
 
 from cluster.serving.deployment.local_cluster import free_port
@@ -67,7 +67,7 @@ def cluster(tmp_path_factory):
         # The folder and the variables of `ray start` belong to another experiment.
         other = Job(home / "other", FUNCTION, 100).folder
 
-        env |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # Ray listens on loopback only.
+        env |= LOOPBACK
         stale = env | {"REWARD_CLUSTER_APP": "reward", "BONUS": "1000"}
         words = f"""start --block --head --port={port} --dashboard-port={dashboard} --num-cpus=2
             --num-gpus=1 --object-store-memory={2**27} --min-worker-port=0 --max-worker-port=0

@@ -61,7 +61,7 @@ print(json.dumps([len(ray.nodes()), os.environ["RAY_AUTH_MODE"]]))
 def protected_cluster(tmp_path_factory):
     """Yield the address of a Ray cluster that requires a token, and the file with that token."""
     folder = tmp_path_factory.mktemp("cluster")
-    env = own_environment(folder)
+    env = own_environment(folder, loopback=False)
     head = Program([sys.executable, "-c", CLUSTER], env, folder / "out")
     try:
         head.wait_for(" started")
@@ -76,7 +76,7 @@ def protected_cluster(tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [None, "token", "disabled"])
 def test_only_a_connect_that_joins_changes_the_authentication(protected_cluster, tmp_path, mode):
-    env = own_environment(tmp_path) | ({"RAY_AUTH_MODE": mode} if mode else {})
+    env = own_environment(tmp_path, loopback=False) | ({"RAY_AUTH_MODE": mode} if mode else {})
     wrong_file = tmp_path / "wrong"
     wrong_file.write_text("wrong")
     output = python("-c", TRAINER, *protected_cluster, str(wrong_file), env=env)
