@@ -10,12 +10,13 @@ unset FORK_SERVERS, the folder of the servers' sockets.
     python fork_server.py worker   also imports the service and the modules in RAY_FORK_IMPORTS,
                                    for the Ray workers of one job and node
 
-Standard input is the listening socket. A server exits when that folder is removed, or after ten
-idle minutes.
+Standard input is the listening socket, and standard output is the log, which clients lock while
+they connect. A server exits when that folder is removed, or when it has been idle for `IDLE_S`.
 """
 
 import atexit
 import contextlib
+import fcntl
 import gc
 import importlib
 import json
@@ -43,7 +44,8 @@ LIBRARIES = (
     "transformers.models.llama.modeling_llama",
 )
 SERVICE = ("cluster.serving.app", "cluster.engine.engine")
-IDLE_S = 600
+IDLE_S = {"base": 600, "ray": 60, "worker": 60}
+"""Each job leaves servers of the last two kinds, and each of them holds about 100 MiB."""
 
 
 def import_each(*names):
@@ -66,11 +68,23 @@ def import_serve(*others):
         import_each(*others)
 
 
-def serve(listener):
+def exit_unless_awaited(listener):
+    """Exit unless a client has just connected. Later clients start a new server."""
+    fcntl.lockf(sys.stdout, fcntl.LOCK_EX)
+    if not select.select([listener], [], [], 0)[0]:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(listener.getsockname())
+        os._exit(0)
+    fcntl.lockf(sys.stdout, fcntl.LOCK_UN)
+
+
+def serve(listener, idle_s):
     """Fork a child per connection. Only the children return, with their program and streams."""
     children = {}
     busy = time.monotonic()
-    while os.path.exists(listener.getsockname()) and time.monotonic() < busy + IDLE_S:
+    while os.path.exists(listener.getsockname()):
+        if not children and time.monotonic() > busy + idle_s:
+            exit_unless_awaited(listener)
         for ready in select.select([listener, *children], [], [], 0.2 if children else 2)[0]:
             if ready is not listener:
                 number = signal.SIGKILL  # sent if the client process has exited
@@ -138,7 +152,8 @@ def main():
     gc.enable()
     added = dict(os.environ.items() - own_variables.items())
 
-    start, streams = serve(socket.socket(fileno=os.dup(0)))
+    listener = socket.socket(fileno=os.dup(0))
+    start, streams = serve(listener, IDLE_S[sys.argv[1]])
     os.setpgid(0, 0)  # Ray kills a worker's whole process group
     for number, stream in enumerate(streams[:3]):
         os.dup2(stream, number)
