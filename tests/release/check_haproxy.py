@@ -16,6 +16,7 @@ import pytest
 from support.serve_command import (
     COMMAND,
     HAPROXY,
+    LOOPBACK,
     TEST_TIMEOUT_S,
     THROUGHPUT,
     Program,
@@ -206,7 +207,9 @@ def check_job(env, folder, *flags):
 
 @pytest.mark.parametrize("switch", [HAPROXY, THROUGHPUT])
 def test_run_starts_no_proxy(lone_env, tmp_path, switch):
-    check_job(lone_env | {switch: "1"}, tmp_path)
+    # The job must not leak Ray's loopback setting, so its user has none.
+    env = {name: value for name, value in lone_env.items() if name not in LOOPBACK}
+    check_job(env | {switch: "1"}, tmp_path)
 
 
 def test_a_cluster_with_both_switches_takes_a_job_and_then_a_service(lone_env, tmp_path):

@@ -29,8 +29,9 @@ QUIET = {
 }
 """Settings that reduce Ray's periodic reports, which use much of an idle service's CPU time, and
 that let Ray start on a busy machine."""
-LOOPBACK = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
-"""Ray's single-machine mode, in which it listens on loopback only."""
+LOOPBACK = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_FORK_LOOPBACK": "1"}
+"""Ray's single-machine mode, in which it listens on loopback only, and the fork servers' switch for
+the gRPC servers of replicas, which ignore that mode."""
 THROUGHPUT = "RAY_SERVE_THROUGHPUT_OPTIMIZED"
 HAPROXY = "RAY_SERVE_ENABLE_HA_PROXY"
 programs = []

@@ -68,6 +68,14 @@ def import_serve(*others):
         import_each(*others)
 
 
+def bind_replicas_to_loopback():
+    """The service does this only on a Ray cluster that it has started."""
+    with contextlib.suppress(ImportError):  # a trainer's environment may lack the service
+        from cluster.serving.runtime.ray_patches import _bind_grpc_to_loopback
+
+        _bind_grpc_to_loopback()
+
+
 def exit_unless_awaited(listener):
     """Exit unless a client has just connected. Later clients start a new server."""
     fcntl.lockf(sys.stdout, fcntl.LOCK_EX)
@@ -148,6 +156,8 @@ def main():
         import_serve()
     elif sys.argv[1] == "worker":
         import_serve(*SERVICE, *os.environ.get("RAY_FORK_IMPORTS", "").split())
+        if os.environ.get("RAY_FORK_LOOPBACK"):
+            bind_replicas_to_loopback()
     gc.freeze()
     gc.enable()
     added = dict(os.environ.items() - own_variables.items())
