@@ -5,6 +5,8 @@ without that marker need computed values, and run in the process that has them.
 """
 
 import os
+import threading
+import time
 
 import pytest
 
@@ -23,10 +25,19 @@ def pytest_collection_modifyitems(items):
         items[:] = filter(runs_here, items)
 
 
+def has_device_thread():
+    return any(thread.name.startswith("device_") for thread in threading.enumerate())
+
+
 @pytest.fixture(autouse=True)
 def _empty_gpu():
+    """Free earlier tests' memory. A replica lives until its device thread drops its last call."""
     from cluster.engine.host_memory import release_cuda_cache
 
+    end = time.monotonic() + 10  # A failed test's traceback keeps its replica for longer.
+    while has_device_thread() and time.monotonic() < end:
+        release_cuda_cache()
+        time.sleep(0.02)
     release_cuda_cache()
 
 
