@@ -25,17 +25,17 @@ def pytest_collection_modifyitems(items):
         items[:] = filter(runs_here, items)
 
 
-def has_device_thread():
-    return any(thread.name.startswith("device_") for thread in threading.enumerate())
+def has_replica_thread():
+    return any(thread.name.startswith(("device_", "weights_")) for thread in threading.enumerate())
 
 
 @pytest.fixture(autouse=True)
 def _empty_gpu():
-    """Free earlier tests' memory. A replica lives until its device thread drops its last call."""
+    """Free earlier tests' memory. A replica lives until its threads drop their last calls."""
     from cluster.engine.host_memory import release_cuda_cache
 
     end = time.monotonic() + 10  # A failed test's traceback keeps its replica for longer.
-    while has_device_thread() and time.monotonic() < end:
+    while has_replica_thread() and time.monotonic() < end:
         release_cuda_cache()
         time.sleep(0.02)
     release_cuda_cache()

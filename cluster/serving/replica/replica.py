@@ -148,7 +148,7 @@ class Replica:
         """Return the parts of `footprint`, or None without a model on shared GPUs."""
         gpus = self._gpus
         loaded = self._weights.loaded
-        return await asyncio.to_thread(gpus.describe, loaded) if gpus and loaded else None
+        return await self._weights.run_reader(gpus.describe, loaded) if gpus and loaded else None
 
     async def gpus(self) -> ReplicaGpus | None:
         """Return the shared GPUs that this replica holds, or None if it shares none."""
@@ -285,7 +285,7 @@ class Replica:
         )
         if self._version and is_settled and config is not None and weights.loaded is not None:
             record = self._coordinator.record_served
-            await asyncio.to_thread(
+            await weights.run_reader(
                 record, weights.loaded, weights.describe(), self._version, config
             )
 

@@ -11,10 +11,11 @@ import asyncio
 import gc
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from dataclasses import replace
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from cluster.config import EngineConfig, WeightsConfig
 from cluster.config.loader import parse_config
@@ -37,6 +38,7 @@ from cluster.serving.replica.loaded import LoadedWeights, apply_weights_config, 
 from cluster.serving.replica.lock import DeviceWorker
 
 logger = logging.getLogger("ray.serve.reward_cluster")
+T = TypeVar("T")
 
 FOREGROUND_DOWNLOAD_S = 2.0
 """Seconds after which a download continues in the background. Serve routes nothing to a replica
@@ -128,6 +130,7 @@ class WeightManager:
         self._deployed_files = deployed_files
         self._check_answers = check_answers
         self._transition = asyncio.Lock()
+        self._reader = ThreadPoolExecutor(1, "weights")
         self._sleep = Sleep()
         self._last_good: DownloadedModel | None = None
         self._load_on_wake: DownloadedModel | None = None
@@ -196,6 +199,13 @@ class WeightManager:
             expected = {**loaded.backend.shapes, **given}
             problem = describe_mismatch(shapes, expected, partial, needs_all)
         return Base(loaded.engine.model, loaded.checkpoint, problem)
+
+    async def run_reader(self, work: Callable[..., T], *args: Any) -> T:
+        """Call `work`, which blocks and refers to the weights, in a thread that a load waits for.
+
+        Any other thread could keep the old weights in memory while the next ones load.
+        """
+        return await asyncio.get_running_loop().run_in_executor(self._reader, work, *args)
 
     async def configure(self, user_config: Mapping[str, Any]) -> None:
         """Download and load the model that `user_config` names.
@@ -319,11 +329,12 @@ class WeightManager:
     async def _is_loaded(self, target: DownloadedModel) -> bool:
         if self.loaded is None or self.loaded.engine != target.engine:
             return False
-        return not await asyncio.to_thread(self.loaded.find_changed_files)
+        return not await self.run_reader(self.loaded.find_changed_files)
 
     async def _load(self, target: DownloadedModel, expected: FileRevisions | None = None) -> None:
         if self._deployed_files and self._last_good is None:
             expected = await asyncio.to_thread(self._deployed_files.read, target.deployed_as)
+        await self.run_reader(lambda: None)  # The thread has then dropped all earlier calls.
         old_load_id = None if self.loaded is None else self.loaded.load_id
         self.loaded = loaded = await self._device.run(self._build_checked, target, expected)
         if old_load_id is not None and isinstance(loaded.backend, SupportsCacheSizing):
@@ -346,7 +357,7 @@ class WeightManager:
         assert self.loaded is not None
         self._last_good = target._replace(engine=self.loaded.engine)
         if self._deployed_files:
-            await asyncio.to_thread(self._deployed_files.write, target.deployed_as, self.loaded)
+            await self.run_reader(self._deployed_files.write, target.deployed_as, self.loaded)
 
     def _build_checked(
         self, target: DownloadedModel, expected: FileRevisions | None
@@ -445,7 +456,7 @@ class WeightManager:
     async def _update_in_place(self) -> None:
         """Fetch new `update_weights` tensors while batches run, and apply them between batches."""
         assert self.loaded is not None
-        loaded, update = await asyncio.to_thread(self._fetch_update, self.loaded)
+        loaded, update = await self.run_reader(self._fetch_update, self.loaded)
         self.loaded = loaded
         if update is None:
             self._finish_transition()

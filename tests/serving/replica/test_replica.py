@@ -3,8 +3,10 @@
 import asyncio
 import os
 import threading
+import time
 import weakref
 from asyncio import create_task, gather, sleep
+from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from unittest.mock import Mock
@@ -361,6 +363,41 @@ async def test_weights_that_do_not_fit_are_rejected_with_the_remedy(device, monk
     assert await get_rewards(replica) == OLD
     await replica.reconfigure({"model": "tiny", "drop_old_first": True})
     assert (await score(replica)).sources[0].model == "tiny"
+    device.load.assert_called_with("model", beside=0)
+
+
+@pytest.mark.parametrize("revision", ["r1", "r2"], ids=["changed files", "another revision"])
+async def test_a_thread_that_has_answered_keeps_no_old_weights(
+    replica, device, revision, monkeypatch
+):
+    set_result = Future.set_result
+
+    def answer_and_pause(future, result):
+        set_result(future, result)
+        if not threading.current_thread().name.startswith("device"):  # It would delay the load.
+            time.sleep(0.3)
+
+    monkeypatch.setattr(Future, "set_result", answer_and_pause)
+    await replica.follow()
+    device.changed.return_value = {""}
+    await replica.reconfigure({"revision": revision, "drop_old_first": True})
+    assert device.load.call_count == 2
+    device.load.assert_called_with("model", beside=0)
+
+
+async def test_a_health_check_that_waits_for_ray_keeps_no_old_weights(replica, device, monkeypatch):
+    asked = threading.Event()
+
+    def record_slowly(*held):
+        asked.set()
+        time.sleep(1)
+
+    monkeypatch.setattr(ReplicaCoordinator, "record_served", record_slowly)
+    monkeypatch.setattr(replica, "_version", "deployed")  # Only Serve gives a replica a version.
+    await replica.check_health()
+    assert await asyncio.to_thread(asked.wait, 300)
+    await replica.reconfigure({"revision": "r2", "drop_old_first": True})
+    assert await get_rewards(replica) == NEW
     device.load.assert_called_with("model", beside=0)
 
 
