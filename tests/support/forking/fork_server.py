@@ -70,10 +70,11 @@ def import_serve(*others):
 
 def bind_replicas_to_loopback():
     """The service does this only on a Ray cluster that it has started."""
-    with contextlib.suppress(ImportError):  # a trainer's environment may lack the service
-        from cluster.serving.runtime.ray_patches import _bind_grpc_to_loopback
-
-        _bind_grpc_to_loopback()
+    try:
+        from cluster.serving.runtime import ray_patches
+    except ImportError:  # a trainer's environment may lack the service
+        return
+    ray_patches._bind_grpc_to_loopback()
 
 
 def exit_unless_awaited(listener):
