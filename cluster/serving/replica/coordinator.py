@@ -17,7 +17,7 @@ from cluster.serving.control.sleeping import Sleep, SleepRecord
 from cluster.serving.faulty_replica import FaultyReplica
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.protocol import ServedModel
-from cluster.serving.replica.loaded import LoadedWeights
+from cluster.serving.replica.loaded import LoadedWeights, WeightsSummary
 from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.fault_record import FaultRecord
 from cluster.serving.runtime.probes import call_all_replicas
@@ -58,7 +58,7 @@ class ReplicaCoordinator:
         return self._published.get() if self._app else None
 
     def record_served(
-        self, loaded: LoadedWeights, served: ServedModel, version: str, config: Mapping[str, Any]
+        self, loaded: WeightsSummary, served: ServedModel, version: str, config: Mapping[str, Any]
     ) -> None:
         """Record the model for the time when no replica runs, unless a weight update is pending.
 

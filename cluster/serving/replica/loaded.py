@@ -30,6 +30,24 @@ def _make_load_id() -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class WeightsSummary:
+    """What a replica has loaded. Unlike `LoadedWeights`, this keeps no model in memory."""
+
+    model: str
+    checkpoint: str
+    parts: tuple[str, ...]
+    problem: str
+
+    def is_missing(self, published: Published) -> bool:
+        """Return whether the weight update `published` still has to be applied.
+
+        An update for a different checkpoint never has to be.
+        """
+        applies = published.is_based_on(self.model, self.checkpoint)
+        return applies and published.parts[-1].id not in self.parts
+
+
+@dataclass(frozen=True, slots=True)
 class LoadedWeights:
     """A backend and the origin of its weights.
 
@@ -84,13 +102,13 @@ class LoadedWeights:
         backend = self.backend.with_adapters(engine)
         return replace(self, backend=backend, engine=engine, load_id=_make_load_id())
 
-    def is_missing(self, published: Published) -> bool:
-        """Return whether the weight update `published` still has to be applied.
+    def summarize(self) -> WeightsSummary:
+        """Describe these weights without referring to their backend."""
+        return WeightsSummary(self.engine.model, self.checkpoint, self.parts, self.problem)
 
-        An update for a different checkpoint never has to be.
-        """
-        applies = published.is_based_on(self.engine.model, self.checkpoint)
-        return applies and published.parts[-1].id not in self.parts
+    def is_missing(self, published: Published) -> bool:
+        """Return whether the weight update `published` still has to be applied."""
+        return self.summarize().is_missing(published)
 
     def apply(self, published: Published, chunks: Sequence[Chunk]) -> LoadedWeights:
         """Copy a weight update's tensors into the model, and return the new `LoadedWeights`.

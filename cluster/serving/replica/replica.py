@@ -285,9 +285,8 @@ class Replica:
         )
         if self._version and is_settled and config is not None and weights.loaded is not None:
             record = self._coordinator.record_served
-            await weights.run_reader(
-                record, weights.loaded, weights.describe(), self._version, config
-            )
+            summary = weights.loaded.summarize()  # The call can outlast these weights.
+            await asyncio.to_thread(record, summary, weights.describe(), self._version, config)
 
     async def _synchronize(self) -> ReplicaSyncState:
         """A faulty replica that fails at this raises from then on, so callers wait for its end."""

@@ -385,19 +385,28 @@ async def test_a_thread_that_has_answered_keeps_no_old_weights(
     device.load.assert_called_with("model", beside=0)
 
 
-async def test_a_health_check_that_waits_for_ray_keeps_no_old_weights(replica, device, monkeypatch):
+async def test_a_health_check_that_waits_for_ray_keeps_no_old_weights_and_delays_nothing(
+    replica, device, set_sleep, monkeypatch
+):
     asked = threading.Event()
+    answer = threading.Event()
 
     def record_slowly(*held):
         asked.set()
-        time.sleep(1)
+        answer.wait()
 
     monkeypatch.setattr(ReplicaCoordinator, "record_served", record_slowly)
     monkeypatch.setattr(replica, "_version", "deployed")  # Only Serve gives a replica a version.
     await replica.check_health()
-    assert await asyncio.to_thread(asked.wait, 300)
-    await replica.reconfigure({"revision": "r2", "drop_old_first": True})
-    assert await get_rewards(replica) == NEW
+    try:
+        async with asyncio.timeout(300):
+            assert await asyncio.to_thread(asked.wait, 300)
+            await replica.follow()
+            await replica.reconfigure({"revision": "r2", "drop_old_first": True})
+            assert await get_rewards(replica) == NEW
+            assert (await set_sleep(replica, 1)).level == 1
+    finally:
+        answer.set()
     device.load.assert_called_with("model", beside=0)
 
 
