@@ -43,6 +43,7 @@ from cluster.engine.device import check_device, configure_cublas, resolve_device
 from cluster.engine.encoding.ambiguities import warn_about_ambiguities
 from cluster.engine.encoding.encoder import ChatEncoder, PairEncoder
 from cluster.engine.encoding.trained_padding import TrainedPadding, resolve_trained_padding
+from cluster.engine.environment import set_variable
 from cluster.engine.execution_plan import merge_headless_base, select_execution_plan
 from cluster.engine.footprint import is_below_default_limit, make_limit_error, require_weights_fit
 from cluster.engine.fp8 import find_fp8_layers
@@ -241,11 +242,14 @@ class Engine:
         """
         require_weights_fit(config)
         result = cls._try_within(limit, config)
-        if isinstance(result, str) and _packs_recurrent_layers(config):
-            if not is_below_default_limit(config):  # Another process may have taken the memory.
+        if not isinstance(result, str):
+            return result
+        # Transformers' threads load the weights in any order, and some orders leave large gaps.
+        with set_variable("HF_DEACTIVATE_ASYNC_LOAD", "1"):
+            if not is_below_default_limit(config):  # Another process may also have taken memory.
                 release_cuda_cache()
                 result = cls._try_within(limit, config)
-            if isinstance(result, str):
+            if isinstance(result, str) and _packs_recurrent_layers(config):
                 release_cuda_cache()
                 unpacked = cls._try_within(limit, config, lacks_memory_to_scan=True)
                 result = result if isinstance(unpacked, str) else unpacked

@@ -1,5 +1,6 @@
 """The default limit on a shared GPU is the weights plus one batch, and a model loads under it."""
 
+import os
 import re
 from contextlib import suppress
 from dataclasses import replace
@@ -16,6 +17,7 @@ from support.emulated_gpu.full_size import (
     list_fallbacks,
     save_sparse_checkpoint,
 )
+from support.emulated_gpu.loader_threads import SeededThreads
 from support.scoring import group, rewards, unrelated
 
 from cluster import EngineConfig
@@ -65,6 +67,19 @@ def test_figure_the_self_checks_fit_beside_fsfairx_within_16_gib(tmp_path):
     rewards(engine, unrelated(2048, *[512] * 8))
     assert get_variable("peak_bytes").value / GIB <= config.max_memory_gib <= 16
     assert describe_max_tokens_saving(config) == ""
+
+
+@pytest.mark.parametrize("seed", [10, 11, 17])  # These orders leave too many gaps.
+def test_a_load_succeeds_whichever_of_its_threads_is_first(tmp_path, monkeypatch, seed):
+    pool = "transformers.core_model_loading.ThreadPoolExecutor"
+    monkeypatch.setattr(pool, lambda **_: SeededThreads(seed))
+    config = configure(tmp_path, {}, SMALL)
+    engine = Engine.load(config)
+    assert engine.info.execution_plan.startswith("fused triton layers")
+    assert list_fallbacks(engine.info) == []
+    rewards(engine, unrelated(2048, *[512] * 8))
+    assert get_variable("peak_bytes").value / GIB <= config.max_memory_gib
+    assert "HF_DEACTIVATE_ASYNC_LOAD" not in os.environ
 
 
 def test_qwen3_8b_scores_groups_with_long_prompts_without_running_out_of_memory(tmp_path):
