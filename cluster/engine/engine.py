@@ -245,10 +245,16 @@ class Engine:
         if not isinstance(result, str):
             return result
         # Transformers' threads load the weights in any order, and some orders leave large gaps.
+        # Another process may also have taken the memory.
+        progress.log.warning(
+            "Loading %s again, because its memory limit left no room for %s. Ignore the warnings "
+            "of the first attempt.",
+            config.model,
+            result,
+        )
         with set_variable("HF_DEACTIVATE_ASYNC_LOAD", "1"):
-            if not is_below_default_limit(config):  # Another process may also have taken memory.
-                release_cuda_cache()
-                result = cls._try_within(limit, config)
+            release_cuda_cache()
+            result = cls._try_within(limit, config)
             if isinstance(result, str) and _packs_recurrent_layers(config):
                 release_cuda_cache()
                 unpacked = cls._try_within(limit, config, lacks_memory_to_scan=True)

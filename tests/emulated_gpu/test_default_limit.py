@@ -69,11 +69,15 @@ def test_figure_the_self_checks_fit_beside_fsfairx_within_16_gib(tmp_path):
     assert describe_max_tokens_saving(config) == ""
 
 
+@pytest.mark.parametrize("below_default_gib", [0, 0.01])
 @pytest.mark.parametrize("seed", [10, 11, 17])  # These orders leave too many gaps.
-def test_a_load_succeeds_whichever_of_its_threads_is_first(tmp_path, monkeypatch, seed):
+def test_a_load_succeeds_whichever_of_its_threads_is_first(
+    tmp_path, monkeypatch, seed, below_default_gib
+):
     pool = "transformers.core_model_loading.ThreadPoolExecutor"
     monkeypatch.setattr(pool, lambda **_: SeededThreads(seed))
     config = configure(tmp_path, {}, SMALL)
+    config = replace(config, max_memory_gib=config.max_memory_gib - below_default_gib)
     engine = Engine.load(config)
     assert engine.info.execution_plan.startswith("fused triton layers")
     assert list_fallbacks(engine.info) == []
