@@ -26,15 +26,12 @@ Phase = Literal["train", "eval"]
 MAX_STEP = 2**53 - 1
 """The highest training step, which is the largest integer that JSON represents exactly."""
 
-SCORING_VERSION = 8
-"""The version of the scoring code. It increases when a release changes the reward of some input
-under the same model and settings, except for some corrections that the changelog names. Data that
-was stored without a scoring version has version 1."""
+SCORING_VERSION = 10
+"""The version of the scoring code. It increases with every release that changes the reward of some
+input under the same model and settings. Data that was stored without one has version 1."""
 OWN_PAD_TAG = ".own-pad"
 """Ends an adapter's part of a revision if its pad token makes it read a chat at another token than
 its base model's would."""
-OWN_PAD_SCORING_VERSION = 9
-"""The scoring version of those adapters alone. The next `SCORING_VERSION` must exceed it."""
 UNKNOWN_PADDING = -1
 """The `Encoding.n_padding` from a client whose release does not report it."""
 
@@ -602,9 +599,8 @@ def _share_images(encodings: Sequence[Encoding]) -> tuple[tuple[ImageFile, ...],
     return tuple(tuple(known.setdefault(each, each) for each in e.images) for e in encodings)
 
 
-def get_scoring_version(revision: str, general: int = SCORING_VERSION) -> int:
-    """Return the scoring version of the model with this revision, where others have `general`."""
-    return max(general, OWN_PAD_SCORING_VERSION) if f"{OWN_PAD_TAG}+" in revision else general
+def get_scoring_version(revision: str) -> int:
+    return SCORING_VERSION
 
 
 def unquantized(revision: str) -> str:

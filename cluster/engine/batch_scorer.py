@@ -30,7 +30,7 @@ from cluster.engine.packing import NO_SHARING, Batch, group_by_token_budget, pac
 from cluster.engine.prefix_cache import CachedForward, PrefixCache
 from cluster.engine.tuning import resolve_forward_tokens
 from cluster.errors import NotFinite, RewardError, ScoringFailed
-from cluster.types import Encoding, ModelInfo, Score, Step, get_scoring_version
+from cluster.types import SCORING_VERSION, Encoding, ModelInfo, Score, Step
 
 log = logging.getLogger(__name__)
 
@@ -245,7 +245,7 @@ class BatchScorer:
             retemplated=encoding.retemplated,
             objectives=reading.objectives,
             steps=self._build_steps(encoding, reading),
-            scoring_version=get_scoring_version(self.info.revision),
+            scoring_version=SCORING_VERSION,
             encoder=self.info.encoder,
             head_settings=self.info.head_settings,
         )

@@ -15,7 +15,7 @@ from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.model.merged_linear import NativeLinear
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.score_revisions import compute_score_revision
-from cluster.types import ModelInfo, get_scoring_version
+from cluster.types import SCORING_VERSION, ModelInfo
 
 
 def _describe_hardware(model: PackedRewardModel) -> str:
@@ -61,7 +61,7 @@ def describe_model(
         encoder=encoder.fingerprint,
         forward=model.forward_path,
         not_packed=model.not_packed,
-        scoring_version=get_scoring_version(revision),
+        scoring_version=SCORING_VERSION,
         fallbacks=list_device_fallbacks(config.device),
         head_settings=describe_head_settings(config),
         answer_only=config.answer_only,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -71,16 +70,7 @@ class ResultLog:
         if stored := self._outdated.pop((line["source"], line["line"]), None):
             self._n_rescored += 1
             self._n_changed += stored.get("rewards") != line.get("rewards")
-            if "rewards" in stored and "rewards" in line:
-                line = stored | {key: line[key] for key in ("rewards", "credit", "truncated")}
         return line
-
-    def replay_all(self, rows: Iterator[ParsedRow]) -> list[Verdict] | None:
-        """Return the stored results if there is exactly one for each of `rows`, else None."""
-        with suppress(ConfigError):  # An earlier release may have parsed the data differently.
-            verdicts = list(self.replay(rows))
-            return verdicts if next(rows, None) is None else None
-        return None
 
     def replay(self, rows: Iterator[ParsedRow]) -> Iterator[Verdict]:
         """Yield the stored results, and advance the iterator `rows` past the rows they cover.

@@ -77,8 +77,8 @@ class ModelResult(Stored):
         was_finished: Whether an earlier run had already evaluated every row.
         scoring_version: The version of the scoring code that produced the rewards. It increases
             when a release corrects rewards.
-        upgrade_note: A message on whether stored results of another scoring version were reused or
-            rescored, or "" if there were none.
+        upgrade_note: How many stored rows of another scoring version were scored again, or "" if
+            there were none.
     """
 
     name: str
@@ -187,21 +187,11 @@ def evaluate(
             report_format = _read_version(out, "report_format") or REPORT_FORMAT
             claim(out, made_from | {"report_format": report_format})
         _check_rows(chosen, sources)
-
-        def run(one: EvaluatedModel, keep_finished: bool) -> _Outcome:
-            outcome = _evaluate_model(
-                one, chosen, sources, out, strict, window, on_window, keep_finished
-            )
+        outcomes = []
+        for one in evaluated_models:
+            outcomes.append(_evaluate_model(one, chosen, sources, out, strict, window, on_window))
             if one.in_process:
                 gc.collect()
-            return outcome
-
-        outcomes = [run(one, keep_finished=True) for one in evaluated_models]
-        if len({outcome.scoring_version for outcome in outcomes}) > 1:
-            outcomes = [
-                run(one, keep_finished=False) if outcome.outdated else outcome
-                for one, outcome in zip(evaluated_models, outcomes, strict=True)
-            ]
     results = tuple(
         _build_model_result(one, chosen, outcome, seed, resamples)
         for one, outcome in zip(evaluated_models, outcomes, strict=True)
@@ -245,18 +235,13 @@ def _check_rows(suite: Suite, sources: Sequence[str]) -> None:
 
 
 class _Outcome(NamedTuple):
-    """One model's result for each row of a benchmark.
-
-    `outdated` is True if the results were read from disk, and the scoring code that produced them
-    has another version than the current one.
-    """
+    """One model's result for each row of a benchmark."""
 
     identity: dict[str, str]
     verdicts: list[Verdict]
     was_finished: bool
     scoring_version: int
     upgrade_note: str
-    outdated: bool = False
 
 
 def _evaluate_model(
@@ -267,12 +252,10 @@ def _evaluate_model(
     strict: bool,
     window: int,
     on_window: OnWindow,
-    keep_finished: bool,
 ) -> _Outcome:
     """Evaluate one model, and reuse the results stored in `out` where possible.
 
     If another version of the scoring code produced the stored results, the rows are scored again.
-    With `keep_finished`, a completed evaluation is kept even then.
     """
     pending = parse_rows(suite.rows(_read_rows(sources)), suite)
     score = one.load()
@@ -290,16 +273,6 @@ def _evaluate_model(
         claim(folder, manifest | {"scoring_version": stored_version}, free=free)
         log = ResultLog(folder / RESULTS_FILE, stored_version)
         if stored_version != version:
-            if keep_finished and (
-                stored := log.replay_all(parse_rows(suite.rows(_read_rows(sources)), suite))
-            ):
-                if strict:
-                    _raise_first_failure(stored)
-                note = (
-                    f"reused finished results of scoring version {stored_version}; use another "
-                    f"output folder to evaluate with the current version, {version}"
-                )
-                return _Outcome(model, stored, True, stored_version, note, outdated=True)
             # The log is emptied first, so that a kill cannot leave old rows under the new version.
             log.restart(version)
             free = (*free, "scoring_version")

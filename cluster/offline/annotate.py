@@ -60,7 +60,7 @@ from cluster.offline.scorers import (
 from cluster.offline.service_watch import ServiceSettings
 from cluster.offline.shards import Shards
 from cluster.offline.upgrades import build_version_record, restore_commit
-from cluster.types import Stored, get_scoring_version
+from cluster.types import Stored
 
 
 def _identify_model(pool: PoolConfig) -> tuple[ScorerIdentity, ServiceSettings | None]:
@@ -76,8 +76,7 @@ def _identify_model(pool: PoolConfig) -> tuple[ScorerIdentity, ServiceSettings |
     if pool.adapter:
         model, weights = identify_adapter_scores(pool.config, pool.adapter, weights)
     head = describe_head_settings(pool.config)
-    version = get_scoring_version(weights)
-    return ScorerIdentity(model, weights, pool.config.numerics, version, head_settings=head), None
+    return ScorerIdentity(model, weights, pool.config.numerics, head_settings=head), None
 
 
 MAX_LISTED_ERRORS = 20

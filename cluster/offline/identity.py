@@ -12,14 +12,7 @@ from typing import Any, NamedTuple, Self
 
 from cluster.data.results import Scorer
 from cluster.errors import ConfigError, RewardError
-from cluster.types import (
-    SCORING_VERSION,
-    Component,
-    Conversation,
-    ModelInfo,
-    Score,
-    get_scoring_version,
-)
+from cluster.types import SCORING_VERSION, Component, Conversation, ModelInfo, Score
 
 _REMEDY = "deploy the original configuration again, or start a new run with another output path"
 
@@ -63,15 +56,14 @@ class ScorerIdentity:
     @classmethod
     def from_score(cls, score: Score) -> Self:
         """Return the identity of the model that produced `score`, without components."""
-        version = get_scoring_version(score.revision, score.scoring_version)
-        named = score.model, score.revision, score.numerics, version
+        named = score.model, score.revision, score.numerics, score.scoring_version
         return cls(*named, score.encoder, score.head_settings)
 
     @classmethod
     def from_info(cls, info: ModelInfo, adapter: str = "") -> Self:
         """Return the identity of a loaded model, or of one of its adapters."""
         model, revision = info.source(adapter)
-        version = get_scoring_version(revision, info.scoring_version)
+        version = info.scoring_version
         return cls(model, revision, info.numerics, version, info.encoder, info.head_settings)
 
     def with_components(self, components: Mapping[str, Component]) -> Self:
@@ -121,9 +113,7 @@ class ScorerIdentity:
 
     def check_version(self, score: Score) -> None:
         """Raise ConfigError if `score` comes from another version of the scoring code."""
-        # A sample that no model has scored, or an earlier client actor, has the general version.
-        revision = score.revision if score.model else self.revision
-        version = get_scoring_version(revision, score.scoring_version)
+        version = score.scoring_version
         if version != self.scoring_version:
             raise ConfigError(
                 f"the service changed from scoring version {self.scoring_version} to "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import MISSING, Field, asdict, fields, is_dataclass
@@ -17,8 +16,6 @@ from cluster.data.files.jsonl import atomic_writer
 from cluster.engine.checkpoint.revisions import LOCAL_REVISION_PREFIX
 from cluster.errors import ConfigError
 from cluster.types import OWN_PAD_TAG
-
-logger = logging.getLogger(__name__)
 
 NAME = "made_from.json"
 """The file name of the manifest, which keeps a run from resuming with different inputs."""
@@ -48,8 +45,6 @@ _FINISHED = "finished_step"
 _HAS_ADAPTER_REVISIONS = "adapter_revisions"
 """A manifest key that earlier releases did not write. If it is set, a recorded model revision also
 covers any LoRA adapter that is stored in the model's folder."""
-_JUDGES_READ_EPISODES = "judges_read_episodes"
-"""A manifest key of runs with a judge, which releases up to 0.10.0 did not write."""
 _INPUTS = {
     "data": "dataset",
     "prompts_digest": "prompts",
@@ -107,14 +102,10 @@ def claim(
                 f"{folder} holds a run with another {', '.join(changed)}, so this command cannot "
                 f"continue it; restore the original settings and data to resume it, or {instead}"
             )
-        if _has_judge(made_from) and not manifest.get(_JUDGES_READ_EPISODES):
-            _warn_about_judges(folder, instead)
     config = {} if settings is None else asdict(settings)
     done = {_FINISHED: finished(folder)}
     versions = {"version": __version__, "format_version": FORMAT_VERSION}
     marks = {_HAS_ADAPTER_REVISIONS: True}
-    if _has_judge(made_from):
-        marks[_JUDGES_READ_EPISODES] = True
     _write(path, {**versions, **config, **made_from, **done, **marks})
 
 
@@ -138,22 +129,6 @@ def read_manifest(folder: Path) -> dict[str, Any]:
 def is_commit(revision: str) -> bool:
     """Return whether `revision` is a full Hub commit hash."""
     return re.fullmatch("[0-9a-f]{40}", revision) is not None
-
-
-def _has_judge(made_from: Mapping[str, Any]) -> bool:
-    rewards = made_from.get("rewards")
-    configs = rewards.values() if isinstance(rewards, Mapping) else ()
-    return any(getattr(config, "judge", None) for config in configs)
-
-
-def _warn_about_judges(folder: Path, instead: str) -> None:
-    logger.warning(
-        "The run in %s began in release 0.10.0 or earlier, and its finished work is kept. A judge "
-        "with a built-in prompt now gives other rewards to chats that end with a message of a tool "
-        "or a user, or that have reasoning in an earlier turn. If the run has such chats, %s.",
-        folder,
-        instead,
-    )
 
 
 def _drop_credentials(manifest: dict[str, Any]) -> dict[str, Any]:

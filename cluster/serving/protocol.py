@@ -18,6 +18,7 @@ import numpy.typing as npt
 from cluster.config import EngineConfig
 from cluster.errors import RewardError
 from cluster.types import (
+    SCORING_VERSION,
     Encoding,
     ModelInfo,
     Numerics,
@@ -25,7 +26,6 @@ from cluster.types import (
     Score,
     Step,
     Stored,
-    get_scoring_version,
 )
 
 Floats = npt.NDArray[np.float64]
@@ -223,7 +223,7 @@ class BatchResult(Stored):
                 None,
                 encoding.retemplated,
                 *(item.parts or Parts({}, ())),
-                scoring_version=get_scoring_version(item.source.revision),
+                scoring_version=SCORING_VERSION,
                 encoder=settings[item.source][0],
                 head_settings=settings[item.source][1],
             )

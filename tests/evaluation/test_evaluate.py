@@ -580,16 +580,15 @@ def test_an_unfinished_run_of_another_scoring_version_is_rescored():
     assert Path("out/fake/results.v1.jsonl").read_bytes() == stored
 
 
-def test_finished_results_keep_their_scoring_version_until_they_are_compared():
-    evaluate_rows(ROWS, out=Path("out"))
-    [kept] = evaluate_rows(ROWS, models=[corrected()], out=Path("out")).models
-    assert kept.scoring_version == 1
-    assert kept.report.score == 5 / 8
-    assert kept.was_finished is True
-    evaluation = evaluate_rows(ROWS, models=[corrected(), corrected("new")], out=Path("out"))
-    assert [(one.scoring_version, one.report.score) for one in evaluation.models] == [
-        (2, 6 / 8)
-    ] * 2
+def test_a_finished_run_of_another_scoring_version_is_rescored_once():
+    [before] = evaluate_rows(ROWS, out=Path("out")).models
+    stored = Path("out/fake/results.jsonl").read_bytes()
+    [rescored] = evaluate_rows(ROWS, models=[corrected()], out=Path("out")).models
+    [reused] = evaluate_rows(ROWS, models=[corrected()], out=Path("out")).models
+    assert [one.report.score for one in (before, rescored, reused)] == [5 / 8, 6 / 8, 6 / 8]
+    assert [one.was_finished for one in (rescored, reused)] == [False, True]
+    assert reused.scoring_version == 2
+    assert Path("out/fake/results.v1.jsonl").read_bytes() == stored
 
 
 def test_a_service_upgrade_during_the_evaluation_aborts_the_run():

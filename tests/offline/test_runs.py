@@ -10,7 +10,7 @@ from typing import ClassVar
 import pytest
 from support.groups import write_lines
 
-from cluster.config import JudgeConfig, RewardConfig, RuleConfig, TotalConfig, TransformConfig
+from cluster.config import JudgeConfig, RewardConfig, TotalConfig, TransformConfig
 from cluster.data.files.input_files import find_input
 from cluster.errors import ConfigError
 from cluster.evaluation.result_log import ResultLog
@@ -27,23 +27,6 @@ from cluster.rlhf.iterative.stages import StageStore
 
 def expect_error(message):
     return pytest.raises(ConfigError, match=message) if message else nullcontext()
-
-
-@pytest.mark.parametrize(("kind", "n_warnings"), [("judge", 1), ("rule", 0)])
-def test_a_judged_run_of_an_earlier_release_warns_once(tmp_path, caplog, kind, n_warnings):
-    settings = {"judge": JudgeConfig(), "rule": RuleConfig(language="en")}[kind]
-    plan = RewardPlan({"own": RewardConfig(**{kind: settings})}, TotalConfig())
-    claim(tmp_path, plan_record(plan))
-    claim(tmp_path, plan_record(plan))
-    assert not caplog.records
-
-    manifest = json.loads((tmp_path / NAME).read_text())
-    manifest.pop("judges_read_episodes", None)
-    (manifest["rewards"]["own"]["judge"] or {}).pop("part", None)
-    (tmp_path / NAME).write_text(json.dumps(manifest))  # as 0.10.0 wrote it
-    claim(tmp_path, plan_record(plan))
-    claim(tmp_path, plan_record(plan))
-    assert caplog.text.count("began in release 0.10.0 or earlier") == n_warnings
 
 
 def test_a_run_cannot_resume_with_episodes(tmp_path):

@@ -82,7 +82,7 @@ def check_service(folder, weights, chats, rewards_by_adapter):
             print(f"{scores[0].model}: {len(rewards)} rewards agree within {error:.1e}")
 
             assert rewards == as_trained(expected)
-            assert scores[0].scoring_version == (8 if adapter == "at_eos" else 9)
+            assert (".own-pad" in scores[0].revision) == (adapter != "at_eos")
 
 
 def test_serve_run_gives_the_rewards_of_trl(tmp_path, hub_model):

@@ -57,7 +57,6 @@ from cluster.types import (
     Packed,
     PromptCacheStats,
     Score,
-    get_scoring_version,
 )
 
 MAX_CPU_CACHE_BYTES = 4 * 2**30
@@ -306,7 +305,7 @@ class VllmBackend:
             revision=revision,
             numerics="fast",
             retemplated=encoding.retemplated,
-            scoring_version=get_scoring_version(revision),
+            scoring_version=SCORING_VERSION,
             encoder=self.info.encoder,
         )
 
