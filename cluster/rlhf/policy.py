@@ -153,8 +153,8 @@ class PolicyTokenizer:
 class Policy(PolicyTokenizer):
     """A causal language model and its tokenizer, on one device."""
 
-    def __init__(self, module: Any, tokenizer: Any, legacy_ids: bool = False) -> None:
-        super().__init__(tokenizer, module.config, legacy_ids)
+    def __init__(self, module: Any, tokenizer: Any) -> None:
+        super().__init__(tokenizer, module.config)
         self.module = module
         self._stop_ids = set(self.list_stop_ids(_list_eos_ids(module.generation_config)))
         module.generation_config = _plain_sampling(module)
@@ -165,7 +165,6 @@ class Policy(PolicyTokenizer):
         model: str,
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,
-        legacy_ids: bool = False,
     ) -> Policy:
         """Load a policy from a local folder or a Hub id. Raises ModelRefused."""
         from transformers import AutoModelForCausalLM
@@ -184,7 +183,7 @@ class Policy(PolicyTokenizer):
             raise _not_a_policy_error(model, error) from error
         reject_missing_tensors(model, report)
         keep_softcap(module)
-        return Policy(module.to(resolve_device(device)), tokenizer, legacy_ids)
+        return Policy(module.to(resolve_device(device)), tokenizer)
 
     @property
     def device(self) -> torch.device:

@@ -59,6 +59,6 @@ class RaftAlgorithm:
         if run.trainer is not None:
             train_stage(job, rows, run.trainer, device=run.device, sft=sft)
             return
-        policy = Policy.load(job.policy, run.device, legacy_ids=job.legacy_ids)
+        policy = Policy.load(job.policy, run.device)
         chats = [(row["prompt"], row["completion"][0]["content"]) for row in rows]
         save_trained(policy, fine_tune(policy, chats, sft, job.seed), job.folder)

@@ -1,4 +1,4 @@
-"""Training and sampling use the token ids of plain Transformers; legacy runs keep theirs."""
+"""Training and sampling use the token ids of plain Transformers; legacy reward models keep theirs."""
 
 import json
 import os
@@ -170,7 +170,9 @@ def begin_raft(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tokenizer", ["smollm"], indirect=True)
-def test_a_hub_policy_is_pinned_and_its_legacy_run_keeps_its_ids(tokenizer, begin_raft, capsys):
+def test_a_hub_policy_is_pinned_and_its_legacy_run_gets_the_templates_ids(
+    tokenizer, begin_raft, capsys
+):
     train()
     ids, manifest = begin_raft(policy=SMOLLM, reward={"model": "out"})
     assert ids == tokenizer.apply_chat_template(
@@ -180,8 +182,7 @@ def test_a_hub_policy_is_pinned_and_its_legacy_run_keeps_its_ids(tokenizer, begi
     assert "`raft.sft.lr` is 0.0003, which suits a tiny test model" in capsys.readouterr().out
     for loop in ("raft", "control"):
         make_legacy(f"run/{loop}", policy=[SMOLLM, "unknown"])
-    ids, resumed = begin_raft(policy=SMOLLM, reward={"model": "out"})
-    assert ids == strip_bos(tokenizer, PROMPT, add_generation_prompt=True)
+    resumed_ids, resumed = begin_raft(policy=SMOLLM, reward={"model": "out"})
+    assert resumed_ids == ids
     assert resumed["policy"] == manifest["policy"]
     assert resumed["reward_settings"]["bos"] == "strip"
-    assert "continues with those token ids" in capsys.readouterr().out

@@ -105,10 +105,6 @@ class Generator(AbstractContextManager["Generator"]):
     """
 
     model = ""
-    legacy_ids = False
-    """Whether to tokenize prompts as earlier releases did, so that their runs resume with the same
-    token ids (see `PolicyTokenizer`). It has no effect on a server, which tokenizes prompts
-    itself."""
     chat_format = ChatFormat()
     """Tells a server where responses end. A policy in this process finds that out itself."""
 
@@ -183,12 +179,12 @@ class InProcessGenerator(Generator):
 
         own = total(self._load())
         self.free()  # Only one model is in memory at a time.
-        other = total(Policy.load(reference, self._device, self._dtype, self.legacy_ids))
+        other = total(Policy.load(reference, self._device, self._dtype))
         return (own - other) / len(responses)
 
     def _load(self) -> Policy:
         if self._policy is None:
-            self._policy = Policy.load(self.model, self._device, self._dtype, self.legacy_ids)
+            self._policy = Policy.load(self.model, self._device, self._dtype)
         return self._policy
 
 

@@ -272,9 +272,7 @@ class Loop:
         self._stages.evaluation_log(number).unlink(missing_ok=True)
         seed = self.config.seed + number
         before = self.policy_after(number - 1)
-        job = Job(
-            before, self._start, folder, self._log, seed, self._say, self._generator.legacy_ids
-        )
+        job = Job(before, self._start, folder, self._log, seed, self._say)
         self._algorithm.train(training_data.rows, job)
 
     def _evaluate(self, stage: Stage) -> Stage:

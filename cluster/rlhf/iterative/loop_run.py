@@ -155,7 +155,6 @@ def _run_seed(
         made_from = start.made_from | (
             service.to_manifest() | identity.describe_service() if service else {}
         )
-        source.legacy_ids = start.legacy_ids
         source.chat_format = ChatFormat.of(start.model, start.tokenizer)
         if _may_have_passed_turns(run.folder / name, source.chat_format):
             _warn_about_stored_responses(run.folder / name, source.chat_format, say)

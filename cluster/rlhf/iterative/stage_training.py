@@ -59,8 +59,6 @@ class Job:
         folder: The folder for this job's files.
         log: The file for the output of subprocesses.
         say: Receives progress messages.
-        legacy_ids: Whether to tokenize as earlier releases did, so that their runs resume with the
-            same token ids. See `PolicyTokenizer`.
     """
 
     policy: str
@@ -69,7 +67,6 @@ class Job:
     log: Path
     seed: int
     say: Say
-    legacy_ids: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

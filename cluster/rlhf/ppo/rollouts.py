@@ -56,13 +56,12 @@ class RolloutWorker:
         device: str = "cpu",
         threads: int = 1,
         bf16: bool = False,
-        legacy_ids: bool = False,
     ) -> None:
         import torch
 
         torch.set_num_threads(threads)
         dtype = torch.bfloat16 if bf16 else torch.float32
-        self._policy = Policy.load(start, device, dtype, legacy_ids)
+        self._policy = Policy.load(start, device, dtype)
         self._version: str | None = None
 
     def pid(self) -> int:
@@ -166,7 +165,6 @@ class Collector:
         start: str,
         client: Any,
         say: Callable[[str], object],
-        legacy_ids: bool = False,
         sends_groups: bool = False,
         workers: Sequence[Any] = (),
     ) -> None:
@@ -187,8 +185,7 @@ class Collector:
         )
         device = "cuda" if config.worker_gpus else "cpu"
         self.workers = list(workers) or [
-            actor.remote(start, device, bf16=config.bf16, legacy_ids=legacy_ids)
-            for _ in range(n_busy)
+            actor.remote(start, device, bf16=config.bf16) for _ in range(n_busy)
         ]
         first_calls = [worker.pid.remote() for worker in self.workers]
         self._starting = StartingWorkers(first_calls, needs)

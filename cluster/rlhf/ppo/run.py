@@ -309,9 +309,7 @@ def run_ppo(
                 "continue it"
             )
         else:
-            learner = Learner(
-                Policy.load(start.model, config.device, legacy_ids=start.legacy_ids), ppo
-            )
+            learner = Learner(Policy.load(start.model, config.device), ppo)
             needed = estimate_ppo_bytes(ppo, learner.policy.module)
             warn_about_disk(run.folder, needed, [checkpoints.folder], say)
             loop = _Loop(ppo, learner, prompts, IdentityCheck(identity), checkpoints, say, version)
@@ -320,7 +318,7 @@ def run_ppo(
                 if rows := read_rows(log.path):
                     report_version_change("step", done, rows[-1].scoring_version, version, say)
                 has_groups = plan is not None and bool(plan.group_names)
-                collector = Collector(ppo, start.model, client, say, start.legacy_ids, has_groups)
+                collector = Collector(ppo, start.model, client, say, has_groups)
                 loop.run(done, collector, log, on_step)
             draw({_label(ppo): [run.folder]}, run.folder / "ppo.png")
             _save_policy(learner.policy, policy_folder, steps > 0, say)
