@@ -87,12 +87,12 @@ from cluster.errors import (
     UnknownAdapter,
 )
 from cluster.types import (
+    SCORING_VERSION,
     Encoding,
     Message,
     Packed,
     PromptCacheStats,
     Score,
-    get_scoring_version,
 )
 
 
@@ -649,7 +649,7 @@ class Engine:
             self.info,
             revision=version,
             adapters=revisions,
-            scoring_version=get_scoring_version(version),
+            scoring_version=SCORING_VERSION,
         )
 
     @torch.no_grad()
