@@ -48,7 +48,7 @@ waiting.REPORT_INTERVAL_S = 0.1
 ray_session.start(num_gpus=1)
 with pytest.raises(ConfigError, match="workers reserves 2 GPU, but Ray offers only 1"):
     Collector(PpoConfig(workers=2, worker_gpus=1, prompts=8, chunk=4), "", None, print)
-rows = list(annotate(sys.argv[1], PoolConfig(EngineConfig(), n=2, gpus=1)))
+rows = list(annotate(sys.argv[1], PoolConfig(EngineConfig(model="tiny"), n=2, gpus=1)))
 print(f"Scored {len(rows)} rows.")
 """
 
@@ -96,7 +96,7 @@ def test_a_command_limits_its_threads_but_not_those_of_a_users_program(
 ):
     source = tmp_path / "in.jsonl"
     source.write_text(ROW)
-    command = ["score", source, "--out", tmp_path / "out.jsonl"]
+    command = ["score", source, "--model=tiny", "--out", tmp_path / "out.jsonl"]
 
     printed = python("-c", COUNT_THREADS, *command, env=container | variables | {"CPU_LIMIT": "1"})
 
@@ -112,7 +112,9 @@ def test_annotate_runs_more_engines_than_ray_has_cpus(container, tmp_path):
     source.write_text(ROW * n_rows)
     out = tmp_path / "out.jsonl"
 
-    done = run(["annotate", source, out, "--engines=2"], container | {"CPU_LIMIT": "1"})
+    done = run(
+        ["annotate", source, out, "--model=tiny", "--engines=2"], container | {"CPU_LIMIT": "1"}
+    )
 
     assert done.returncode == 0, done.stderr
     assert len(out.read_text().splitlines()) == n_rows

@@ -231,7 +231,7 @@ def _dump(value: Any, max_chars: int | None = None) -> str:
     return "null" if max_chars and len(text) > max_chars // 2 else text
 
 
-_ENGINE = EngineConfig(chat_template=TEMPLATE, max_tokens=1024)
+_ENGINE = EngineConfig(model="tiny", chat_template=TEMPLATE, max_tokens=1024)
 
 
 @cache

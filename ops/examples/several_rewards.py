@@ -31,7 +31,8 @@ def main(**settings: Any) -> None:
         "style": {"judge": {"url": f"http://127.0.0.1:{server.server_port}/v1"}, "weight": 0.1},
     }
     run = parse_config(PpoRun, {"out": "out/several-rewards", **settings})
-    with local_service(parse_config(ClusterConfig, {"rewards": rewards})) as client:
+    service = parse_config(ClusterConfig, {"engine": {"model": "tiny"}, "rewards": rewards})
+    with local_service(service) as client:
         run_ppo(run, client, lambda row: print(row.step, row.reward, row.components))
 
 

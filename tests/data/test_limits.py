@@ -55,7 +55,7 @@ OVER_LIMITS = {
 
 @pytest.fixture(scope="module")
 def encoder():
-    return ChatEncoder.load(EngineConfig(chat_template=TEMPLATE))
+    return ChatEncoder.load(EngineConfig(model="tiny", chat_template=TEMPLATE))
 
 
 def send_on_ray(conversations, fields=()):

@@ -137,7 +137,7 @@ def test_a_model_change_waits_for_memory_that_the_trainer_took(monkeypatch):
     clock = Mock(**{"sleep.side_effect": trainer_ends_its_update})
     monkeypatch.setattr("cluster.serving.replica.shared_gpus.time", clock)
     factory = SharedGpuFactory()
-    config = factory.fetch(EngineConfig())
+    config = factory.fetch(EngineConfig(model="tiny"))
     factory(config).sleep(keep=False)
     leave_free(0.5)
     rewards(factory(config), unrelated(100))
@@ -147,7 +147,7 @@ def test_a_model_change_waits_for_memory_that_the_trainer_took(monkeypatch):
 @pytest.mark.parametrize(("uncounted_gib", "passes"), [(0, True), (1, False)])
 def test_gpu_check_finds_memory_that_the_limit_does_not_count(uncounted_gib, passes):
     get_variable("foreign_bytes").value = (10 + uncounted_gib) * GIB
-    assert check_limit(EngineConfig(device="cuda"), others_gib=10)[1] is passes
+    assert check_limit(EngineConfig(model="tiny", device="cuda"), others_gib=10)[1] is passes
 
 
 def test_eager_attention_finds_memory_for_its_many_small_tensors(tmp_path):

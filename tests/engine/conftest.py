@@ -37,7 +37,7 @@ def load(random_checkpoint):
 @pytest.fixture(scope="session")
 def tiny():
     """Return the encoder of the built-in model."""
-    return ChatEncoder.load(EngineConfig())
+    return ChatEncoder.load(EngineConfig(model="tiny"))
 
 
 @pytest.fixture(scope="session")

@@ -112,13 +112,13 @@ def test_verify_reports_the_quantization_error_and_fails_above_the_limit(
 ):
     monkeypatch.setattr("cluster.engine.parity.QUANTIZED_SHARE", allowed)
     options = ["--quantization=fp8", "--dtype=float32", "--numerics=fast", "--max-tokens=200"]
-    done = CliRunner().invoke(main, ["verify", "--device=cpu", *options])
+    done = CliRunner().invoke(main, ["verify", "--model=tiny", "--device=cpu", *options])
     assert done.exit_code == status, done.output
     assert "fp8 moves rewards by" in done.stdout
 
 
 def test_verify_suggests_a_larger_device_if_the_model_fits_only_in_fp8(monkeypatch):
-    config = EngineConfig(**FP8, compute="model")
+    config = EngineConfig(model="tiny", **FP8, compute="model")
     monkeypatch.setattr(
         "cluster.engine.parity.read_free_bytes", lambda _: estimate_weight_bytes(config)
     )

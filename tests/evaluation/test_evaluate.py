@@ -638,7 +638,7 @@ def test_the_command_writes_results_report_and_plot_for_any_model_name(smallest_
     assert lines[2]["rewards"] == rewards_of(scores)
 
 
-@pytest.mark.parametrize("option", ["", "--model tiny@v1"])
+@pytest.mark.parametrize("option", ["--model tiny", "--model tiny@v1"])
 def test_the_command_prints_the_report_and_exits_with_1_if_rows_failed(option):
     save("data/in.jsonl", [pair("Hello!", "No."), pair("No.", "Hello!"), "{oops"])
     outcome = CliRunner().invoke(main, f"evaluate auto data/in.jsonl --numerics reference {option}")
@@ -649,7 +649,7 @@ def test_the_command_prints_the_report_and_exits_with_1_if_rows_failed(option):
 
 def test_results_are_not_reused_after_the_template_file_is_edited():
     template = Path("chat.jinja")
-    models = [EngineConfig(chat_template="chat.jinja")]
+    models = [EngineConfig(model="tiny", chat_template="chat.jinja")]
     template.write_text("{% for m in messages %}{{ m.content }}<|eot_id|>{% endfor %}")
     evaluate_rows(ROWS, models=models, out=Path("out"))
     template.write_text("Rate this: " + template.read_text())

@@ -38,7 +38,7 @@ def policy(tmp_path_factory):
 
 @pytest.fixture
 def expected(reward):
-    tokenizer = load_tokenizer(EngineConfig())
+    tokenizer = load_tokenizer(EngineConfig(model="tiny"))
     return lambda chat: reward(tokenizer.apply_chat_template(chat, return_dict=False))
 
 
@@ -210,7 +210,7 @@ def test_a_scorer_without_fields_gets_a_response_with_a_tool_call(policy):
         make_tokenizer("qwen2_5"), ChatWithTools([WEATHER], TOOLS), add_generation_prompt=True
     )
     response = '<tool_call>\n{"name": "f", "arguments": {"a": "x"}}\n</tool_call><|im_end|>'
-    scorer = OfflineScorer.load(EngineConfig(device="cpu", dtype="float32"))
+    scorer = OfflineScorer.load(EngineConfig(model="tiny", device="cpu", dtype="float32"))
     func = openrlhf.reward_func_of(scorer, policy=policy("qwen2_5"))
 
     rewards = func([prompt + response], [prompt], [None])["rewards"]

@@ -47,7 +47,7 @@ class PairJudge(FakeScorer):
 
 @pytest.fixture
 def judge():
-    judge = PairJudge(ChatEncoder.load(EngineConfig()))
+    judge = PairJudge(ChatEncoder.load(EngineConfig(model="tiny")))
     with listening(build_http_app(judge, HttpConfig(), inspector=judge)) as (host, port):
         judge.url = f"http://{host}:{port}"
         yield judge

@@ -63,7 +63,7 @@ class Redeployable(FakeScorer):
 
 @pytest.fixture
 def scorer():
-    return Redeployable(ChatEncoder.load(EngineConfig()))
+    return Redeployable(ChatEncoder.load(EngineConfig(model="tiny")))
 
 
 @pytest.fixture

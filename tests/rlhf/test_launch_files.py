@@ -98,6 +98,7 @@ def test_a_dpo_stage_in_two_processes_matches_one_and_waits_for_hours(
         settings = {
             "out": str(tmp_path / out),
             "policy": str(small_policy),
+            "reward": {"model": "tiny"},
             "evaluation_prompts": 2,
             "control": False,
             "generation": {"command": stand_in_command(tmp_path)},

@@ -50,7 +50,7 @@ class BatcherClient:
     app = "app"
 
     async def fetch_served(self, deadline):
-        return ServedModel(INFO, EngineConfig())
+        return ServedModel(INFO, EngineConfig(model="tiny"))
 
     async def iter_results(self, encodings, *rest):
         batch = EncodedBatch.from_encodings(list(encodings.values()))

@@ -240,7 +240,7 @@ def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
 @cache
 def _load_encoder() -> ChatEncoder:
     """Load the built-in model's tokenizer and chat template, only because `Engine` needs them."""
-    return ChatEncoder.load(EngineConfig())
+    return ChatEncoder.load(EngineConfig(model="tiny"))
 
 
 @torch.inference_mode()

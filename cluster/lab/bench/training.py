@@ -36,6 +36,7 @@ PAIRS_PER_STEP = 32
 TRL_PAIRS_PER_FORWARD = 8
 CURVE_LR = 3e-4
 CPU_CONFIG = TrainConfig(
+    model="tiny",
     device="cpu",
     mixed_precision="no",
     pairs_per_step=PAIRS_PER_STEP,

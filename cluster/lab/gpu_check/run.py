@@ -94,7 +94,7 @@ def run_checks(options: Options) -> tuple[str, bool]:
 
 def _prepare_models(report: Report, options: Options, folder: str) -> dict[str, EngineConfig]:
     """Return the configs to check by model name. A random 8B model is saved in `folder`."""
-    tiny = EngineConfig(device=options.device)
+    tiny = EngineConfig(model="tiny", device=options.device)
     shipped = replace(tiny, gpu_memory_utilization=GPU_MEMORY_UTILIZATION)
     if options.model is not None:
         return {options.model: replace(shipped, **split_revision(options.model))}

@@ -43,7 +43,7 @@ FORMS = {
 
 @pytest.fixture(scope="module")
 def encoder():
-    return ChatEncoder.load(EngineConfig(answer_only=True, max_tokens=64))
+    return ChatEncoder.load(EngineConfig(model="tiny", answer_only=True, max_tokens=64))
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -74,7 +74,7 @@ def test_each_turn_loses_its_reasoning(encoder):
 
 
 def test_other_input_and_the_default_stay_as_they_are(encoder):
-    default = ChatEncoder.load(EngineConfig(max_tokens=64))
+    default = ChatEncoder.load(EngineConfig(model="tiny", max_tokens=64))
     chat = reply("<think>Hm.</think>12")
     assert default.encode(chat).input_ids.tolist() == template(chat)
     for each in (("Use <think>x</think>.", "`<think>`"), ("Add.", ""), "plain", template(chat)):
@@ -88,6 +88,7 @@ def test_a_file_is_scored_by_its_answers_and_a_run_keeps_its_meaning(tmp_path):
     row = {"prompt": "Add.", "responses": ["12", "<think>Hm.</think>12"]}
     (tmp_path / "in.jsonl").write_text(json.dumps(row))
     words = f"score {tmp_path}/in.jsonl --out {tmp_path}/out.jsonl --answer-only --dtype float32"
+    words += " --model tiny"
     assert CliRunner().invoke(main, words).exit_code == 0
     expected = reference.score({"input": "user\nAdd.\nassistant\n", "output": "12"})
     rewards = json.loads((tmp_path / "out.jsonl").read_text())["rewards"]

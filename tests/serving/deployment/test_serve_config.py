@@ -182,7 +182,12 @@ def test_flags_override_the_args_of_the_only_application(load):
     settings = {"engine": {"token_budget": 4096}}
     [app] = load_config_file(LOCAL, settings).applications
     assert app.args == {"engine": {"device": "cpu", "token_budget": 4096}}
-    two = [{"name": name, "route_prefix": None, "import_path": app.import_path} for name in "ab"]
+    block = {
+        "route_prefix": None,
+        "import_path": app.import_path,
+        "args": {"engine": {"model": "tiny"}},
+    }
+    two = [block | {"name": name} for name in "ab"]
     assert len(list(iter_reward_apps(load({"applications": two})))) == 2
     with pytest.raises(ConfigError, match="has 2 applications"):
         load({"applications": two}, args=settings)

@@ -265,7 +265,7 @@ def test_eight_replicas_are_described_in_two_lines():
 
 @pytest.mark.parametrize(("room", "takes_turns"), [(8, False), (7, True), (1, True)])
 def test_loads_take_turns_if_host_memory_is_short(monkeypatch, tmp_path, room, takes_turns):
-    config = EngineConfig(device="cpu")
+    config = EngineConfig(model="tiny", device="cpu")
     usable = room * estimate_weight_bytes(config)
     monkeypatch.setattr(host_budget, "read_usable_host_bytes", lambda: usable)
     monkeypatch.setattr(host_budget, "get_lock_folder", lambda: tmp_path)

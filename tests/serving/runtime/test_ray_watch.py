@@ -108,7 +108,7 @@ def test_demo(env, tmp_path):
 @pytest.mark.parametrize("process", PROCESSES)
 def test_ppo(process, env, tmp_path, small_policy):
     ppo = {"steps": 10_000, "prompts": 4, "workers": 1, "sampling": {"max_new_tokens": 8}}
-    config = {"out": "run", "policy": str(small_policy), "ppo": ppo}
+    config = {"out": "run", "policy": str(small_policy), "reward": {"model": "tiny"}, "ppo": ppo}
     (tmp_path / "ppo.yaml").write_text(json.dumps(config))
     with started(["ppo", "ppo.yaml"], env, tmp_path / "log", says="running") as training:
         until(lambda: any(file.read_text() for file in tmp_path.glob("run/log.jsonl")))

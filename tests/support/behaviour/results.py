@@ -9,7 +9,7 @@ from cluster.config import EngineConfig
 from cluster.engine.checkpoint import locate
 from cluster.errors import RewardError
 
-TINY = EngineConfig(device="cpu", dtype="float32")
+TINY = EngineConfig(model="tiny", device="cpu", dtype="float32")
 SHOWN_CHARACTERS = 160
 
 
