@@ -21,7 +21,7 @@ from cluster.cli.file_options import (
     groups_option,
     resolve_rejects_path,
 )
-from cluster.cli.messages import echo, warn_default_model
+from cluster.cli.messages import echo
 from cluster.cli.options import (
     adapter_option,
     api_key_option,
@@ -31,6 +31,7 @@ from cluster.cli.options import (
     reject_engine_settings,
 )
 from cluster.cli.terminal import TokenProgress, count_rows, count_rows_for_progress
+from cluster.config.model_choice import require_model
 from cluster.data.files.groups import Rejects
 from cluster.offline.runs import Progress, logged
 from cluster.offline.selection import (
@@ -143,8 +144,6 @@ def score(
     config = prepare_local_engine(**options) if service is None else None
     if service is not None:
         echo(f"Connecting to {service} (waiting up to {patience_s:g} s).", err=True)
-    elif options["model"] is None:
-        warn_default_model("--model, --url or --app")
     from cluster.offline.score_file import score_file
 
     with TokenProgress(count_rows_for_progress(source)) as progress:
@@ -259,8 +258,8 @@ def annotate(
             "--field requires --app, because only a running service with a `rewards` section in "
             "its config reads extra columns; pass --app, or remove --field"
         )
-    if app is None and options["model"] is None:
-        warn_default_model("--model or --app")
+    if app is None:
+        require_model(config.model)
     echo(f"annotate: writing the rows to {out} and the log to {out}.log", err=True)
     from cluster.data.transforms import parse_step
     from cluster.offline.annotate import LoneRowsWarning, annotate_file

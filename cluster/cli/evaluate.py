@@ -12,7 +12,7 @@ from click.core import ParameterSource
 
 from cluster.cli.config_flags import SettingsCommand
 from cluster.cli.file_options import columns_option
-from cluster.cli.messages import echo, warn_default_model
+from cluster.cli.messages import echo
 from cluster.cli.options import (
     api_key_option,
     engine_options,
@@ -22,6 +22,8 @@ from cluster.cli.options import (
 )
 from cluster.cli.terminal import TokenProgress, table, table_console
 from cluster.config import split_revision
+from cluster.config.model_choice import describe_missing_model
+from cluster.errors import ModelRefused
 from cluster.evaluation import report
 from cluster.evaluation.models import EvaluatedModel, application, engine, service
 from cluster.evaluation.report import save
@@ -51,7 +53,6 @@ def contender_options(command: F) -> F:
                 "models",
                 multiple=True,
                 metavar="MODEL[@REVISION]",
-                show_default="tiny, unless --app or --url is passed",
                 help="Model to evaluate: a Hub name, a local folder or `tiny`. Repeatable.",
             ),
             click.option(
@@ -82,10 +83,11 @@ def build_models(
     api_key: str | None,
     **engine_settings: Any,
 ) -> list[EvaluatedModel]:
-    """Return the models and services to evaluate, or the test model `tiny` if none is specified.
+    """Return the models and services to evaluate.
 
     Raises:
         UsageError: If engine flags were passed although only running services are evaluated.
+        ModelRefused: If there is nothing to evaluate.
     """
     context = click.get_current_context()
     given = [
@@ -95,12 +97,11 @@ def build_models(
     ]
     reject_engine_settings(not models and (apps or urls), given)
     if not (models or apps or urls):
-        warn_default_model("--model, --url or --app")
-    local_models = models or (() if apps or urls else ("tiny",))
+        raise ModelRefused(describe_missing_model("--model"))
     return [
         *(
             engine(prepare_local_engine(**split_revision(model), **engine_settings))
-            for model in local_models
+            for model in models
         ),
         *(application(app, api_key) for app in apps),
         *(service(url, api_key) for url in urls),
@@ -210,8 +211,6 @@ def verify(**options: Any) -> None:
 
     Exit status: 0 if the rewards match; 1 if they do not; 2 for invalid usage, model or config.
     """
-    if options["model"] is None:
-        warn_default_model()
     config = prepare_local_engine(**options)
     from cluster.engine.parity import verify as run
 

@@ -1,4 +1,4 @@
-"""Messages that commands print: reports, warnings and model-loading progress."""
+"""Messages that commands print: reports and model-loading progress."""
 
 from __future__ import annotations
 
@@ -16,21 +16,6 @@ PROGRESS_LOGGER = "cluster.engine.progress"
 def echo(text: str, err: bool = False) -> None:
     """Print a line that may quote a row, a response or a server, with its controls escaped."""
     click.echo(escape_controls(text), err=err)
-
-
-def warn_default_model(remedy: str = "--model") -> None:
-    """Warn that the command falls back to the built-in test model.
-
-    Args:
-        remedy: The options that select a real model.
-    """
-    click.secho(
-        "\nWARNING: No model was specified, so this command uses `tiny`, the built-in test model.\n"
-        f"         Its rewards are not meaningful for real data. Select a model with {remedy}.\n",
-        err=True,
-        fg="yellow",
-        bold=True,
-    )
 
 
 class _StderrHandler(logging.Handler):

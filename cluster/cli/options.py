@@ -10,6 +10,7 @@ import click
 from cluster.cli.config_flags import collect_settings, setting_options
 from cluster.config import EngineConfig
 from cluster.config.loader import parse_config
+from cluster.config.model_choice import require_model
 from cluster.engine.threads import limit_torch_threads
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -38,6 +39,7 @@ def build_engine_config(**options: Any) -> EngineConfig:
 def prepare_local_engine(**options: Any) -> EngineConfig:
     """Like `build_engine_config`, for a model that runs in this process, whose threads it sets."""
     config = build_engine_config(**options)
+    require_model(config.model)
     limit_torch_threads()
     return config
 

@@ -15,7 +15,7 @@ from cluster.cli.config_flags import (
     ShortHelpCommand,
 )
 from cluster.cli.dataset_check import check_dataset, dataset_field_option, dataset_option
-from cluster.cli.messages import echo, warn_default_model
+from cluster.cli.messages import echo
 from cluster.cli.options import build_engine_config, engine_options
 from cluster.cli.service_options import (
     COMMON_OPTIONS,
@@ -24,6 +24,7 @@ from cluster.cli.service_options import (
     placement_options,
     settings_options,
 )
+from cluster.config.model_choice import TEST_MODEL
 
 
 @click.command(cls=ShortHelpCommand, common=COMMON_OPTIONS)
@@ -209,13 +210,13 @@ def demo(source: Path | None, keep: bool, **options: Any) -> None:
 
     The command starts a new Ray cluster with a batcher, one replica and a client actor, and submits
     one call per prompt. It prints every reward, marks the best and the expected response, and shuts
-    everything down.
+    everything down. Without --model, it uses the built-in test model `tiny`.
 
     Exit status: 0 if every response has a reward; 1 if some failed; 2 if nothing could be scored.
     """
+    if options["model"] is None:
+        options["model"] = TEST_MODEL
     config = build_engine_config(**options)
-    if source is not None and options["model"] is None:
-        warn_default_model()
     from cluster.cli.terminal import table_console
     from cluster.demo import run_demo
     from cluster.serving.deployment.local_cluster import free_port

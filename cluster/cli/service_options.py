@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from cluster.cli.config_flags import NULL, collect_settings, setting_options
-from cluster.cli.messages import echo, warn_default_model
+from cluster.cli.messages import echo
 from cluster.config import ALL_GPUS, ClusterConfig, EngineConfig, split_revision
 from cluster.config.loader import config_fields, packaged
 
@@ -46,7 +46,7 @@ model_options = _combine(
         help="Model to serve: a Hub name or a local folder. Overrides CONFIG's model and revision.",
     ),
     click.option("--revision", help="Hub commit, tag or branch of the model."),
-    click.option("--local", is_flag=True, help="Serve on this machine's CPU, without CONFIG."),
+    click.option("--local", is_flag=True, help="Serve `tiny`, or MODEL, on this machine's CPU."),
 )
 placement_options = _combine(
     click.option(
@@ -159,8 +159,6 @@ class ServiceOptions:
         if on_gpu and settings["metrics__serve_counters"] is None:
             # Dashboards may read Serve's counters, and nodes of earlier releases reject the key.
             del schema.applications[0].args["metrics"]
-        if serve_config.uses_default_model(schema) or (self._is_local and not self.names_model):
-            warn_default_model()
         for warning in serve_config.find_warnings(schema):
             echo(f"WARNING: {warning}", err=True)
         return schema

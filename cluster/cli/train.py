@@ -13,7 +13,7 @@ import click
 
 from cluster.cli.config_flags import SettingsCommand, collect_settings, setting_options
 from cluster.cli.file_options import columns_option
-from cluster.cli.messages import echo, warn_default_model
+from cluster.cli.messages import echo
 from cluster.config.loader import parse_config, read_with_overrides
 from cluster.engine.threads import limit_torch_threads
 from cluster.offline.runs import Say, logged
@@ -84,10 +84,7 @@ def train(
     if preset is not None:
         out = Path(overrides.get("out", "out/tiny"))
         sys.exit(0 if _train_tiny(texts, out, overrides.get("max_steps")) else 1)
-    overrides = read_with_overrides(config, overrides)
-    settings = parse_config(TrainConfig, overrides)
-    if "model" not in overrides:
-        warn_default_model()
+    settings = parse_config(TrainConfig, read_with_overrides(config, overrides))
     from cluster.rlhf.training.run import train_reward_model
 
     train_reward_model(settings, _make_step_printer(settings.log_every), echo, strict)
@@ -127,8 +124,9 @@ def _make_step_printer(every: int) -> OnStep:
 POLICY_HELP = """{summary}
 
 CONFIG is YAML (`reward-cluster config {name}` prints every key); the options below override it.
-Without CONFIG, a tiny policy is trained on generated prompts. {details} Rerun the command to resume
-a killed run. With several seeds, each run gets a separate folder, and {name}.png shows them all.
+Without CONFIG, a tiny policy is trained on generated prompts, against the test model `tiny`. Any
+other policy needs --reward.model or --app. {details} Rerun the command to resume a killed run. With
+several seeds, each run gets a separate folder, and {name}.png shows them all.
 
 Exit status: 0 on success; 1 if training finished but some prompt rows are invalid; 2 for invalid
 usage or config.
@@ -205,8 +203,6 @@ def policy_command(
                     "config's `reward` section and any --reward.* flags"
                 )
             settings = parse_config(config_class, overrides)
-            if app is None and "model" not in overrides.get("reward", {}):
-                warn_default_model("--reward.model or --app")
             say = logged(echo, Path(settings.out) / "run.log")
             say(f"{name}: writing all files to {settings.out}, including this log as run.log")
             reports = train(settings, app=app, seeds=seeds, strict=strict, say=say)
@@ -292,7 +288,8 @@ def _print_stage(say: Say, loop: str, stage: Stage) -> None:
             f"{stage.n_unfinished} truncated, {stage.n_failed} not scored)"
         )
     kl = "" if stage.kl is None else f"  kl {stage.kl:.2f}"
-    say(f"{loop:<7} stage {stage.stage}  evaluation {stage.evaluation:.3f}{kl}{samples}")
+    evaluation = "has no answer" if stage.evaluation is None else f"{stage.evaluation:.3f}"
+    say(f"{loop:<7} stage {stage.stage}  evaluation {evaluation}{kl}{samples}")
 
 
 def _print_iterative_report(report: PolicyReport) -> None:

@@ -7,6 +7,7 @@ from importlib.util import find_spec
 
 from cluster.config import ClusterConfig, RewardConfig, TotalConfig
 from cluster.config.judges import OWN_APP
+from cluster.config.model_choice import TEST_MODEL
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.errors import ConfigError
 from cluster.rewards.conditions import find_condition_problems
@@ -46,9 +47,8 @@ def find_reward_problems(config: ClusterConfig) -> Iterator[str]:
                 f"rewards.{name}: `media: send` needs a model that sees images; set engine.images "
                 "to true, or use `media: ignore`"
             )
-    if not needs_model(config) and (
-        engine.model != ClusterConfig().engine.model or engine.adapters
-    ):
+    # `serve --local` and the file from `config serve` name the test model, whatever the rewards.
+    if not needs_model(config) and (engine.model not in ("", TEST_MODEL) or engine.adapters):
         yield (
             "`engine` names a model, but no reward uses it; add a reward with `model: true` or an "
             "`adapter`, or remove the model from `engine` to serve without it"

@@ -76,7 +76,8 @@ class PolicyRun(Stored):
     """Experiment trackers to log to in addition to log.jsonl: `tensorboard` or `wandb` (offline
     unless WANDB_MODE is set)."""
     reward: EngineConfig = field(default_factory=EngineConfig)
-    """Engine settings of the reward model. Not used if a running service provides the rewards."""
+    """Engine settings of the reward model. Not used if a running service provides the rewards.
+    With `policy: generated`, the model defaults to `tiny`."""
 
 
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
@@ -432,9 +433,9 @@ class TrainConfig(Stored):
     }
     inserted_fields: ClassVar[InsertedFields] = {33: ("head", "columns", "score")}
 
-    model: str = "tiny"
-    """Initial model: `tiny`, a local folder or a Hub id, with a chat template. A chat model without
-    a scalar head gets a new one."""
+    model: str = ""
+    """Initial model (required): a local folder, a Hub id or `tiny`, with a chat template. A chat
+    model without a scalar head gets a new one."""
     revision: str | None = None
     """Hub commit or tag of the model to start from."""
     head: Text | None = None

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from cluster.config import EngineConfig, split_revision
+from cluster.config.model_choice import TEST_MODEL, require_model
 from cluster.data.files.groups import Prompt, Reject, Rejects, prompt_to_answer, read_prompts
 from cluster.data.files.input_files import STDIN
 from cluster.data.files.reader import usable_rows
@@ -20,7 +21,6 @@ from cluster.offline.manifest import read_manifest
 from cluster.offline.runs import Progress, Run, Say
 from cluster.offline.scorers import plan_record
 from cluster.offline.upgrades import (
-    PROBE_PROMPT,
     is_legacy,
     restore_commit,
     restore_reward_ids,
@@ -76,9 +76,10 @@ def restore_settings(config: C, name: str, seeds: Sequence[int], app: str | None
     subfolder = "" if name == "ppo" else name
     folders = [Path(run.out, subfolder) for run in split_by_seed(config, name, seeds)]
     manifests = [read_manifest(folder) for folder in folders]
-    reward = restore_commit(config.reward, next(filter(None, manifests), {}).get("reward", {}))
+    reward = config.reward
     if app is None:
-        reward = pin(reward)
+        began_with = next(filter(None, manifests), {}).get("reward", {})
+        reward = pin(restore_commit(_choose_reward_model(config), began_with))
     section = getattr(config, name)
     if legacy := next(filter(is_legacy, manifests), None):
         section = restore_section_values(section, legacy, name, say)
@@ -88,6 +89,14 @@ def restore_settings(config: C, name: str, seeds: Sequence[int], app: str | None
         begun = (read_manifest(each) for each in folders if name == "ppo" or has_stages(each))
         section = choose_learning_rates(section, name, next(filter(None, begun), {}), say)
     return replace(config, reward=reward, **{name: section})
+
+
+def _choose_reward_model(config: PolicyRun) -> EngineConfig:
+    """Return `config.reward`. Only the toy policy may omit the model, and then gets `tiny`."""
+    if config.policy == GENERATED and not config.reward.model:
+        return replace(config.reward, model=TEST_MODEL)
+    require_model(config.reward.model, "`reward.model` (--reward.model)")
+    return config.reward
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,11 +114,6 @@ class RunInputs:
     prompts: list[list[Prompt]]
     made_from: dict[str, Any]
     tokenizer: PolicyTokenizer
-
-    @property
-    def legacy_ids(self) -> bool:
-        """Whether to tokenize as earlier releases did. See `PolicyTokenizer`."""
-        return self.tokenizer.legacy_ids
 
 
 def prepare_run_inputs(
@@ -150,8 +154,6 @@ def prepare_run_inputs(
         policy = PolicyTokenizer.load(model)
         warn_about_policy_run(config, policy.config, say)
         warn_about_turn_end(policy.turn, say)
-        if is_legacy(manifest):
-            policy = _restore_prompt_ids(policy, say)
         prompts_by_source = [
             training_prompts(one, policy, longest, loop.seed, rejects, config.fields, say)
             for one in sources
@@ -173,17 +175,6 @@ def _check_group_size(plan: RewardPlan | None, n: int) -> None:
             f"the service's reward {min(plan.group_names)!r} compares the responses to a prompt, "
             f"but `sampling.n` is {n}; set it to {plan.total.group_size or 'at least 2'}"
         )
-
-
-def _restore_prompt_ids(policy: PolicyTokenizer, say: Say) -> PolicyTokenizer:
-    legacy = PolicyTokenizer(policy.tokenizer, policy.config, legacy_ids=True)
-    if legacy.prompt_ids(PROBE_PROMPT) != policy.prompt_ids(PROBE_PROMPT):
-        say(
-            "WARNING: This run was started by an earlier release, whose prompt token ids differ "
-            "from the policy's chat template. The run continues with those token ids. To train on "
-            "correct prompts, start a new run with another output folder (`out`)."
-        )
-    return legacy
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from cluster.serving.config_checks import (
     check_cluster_config,
     count_shared_replicas,
     find_counter_warnings,
+    find_missing_model,
     shares_all_gpus,
 )
 from cluster.serving.http.api_keys import KeyRing
@@ -128,6 +129,10 @@ def build(args: Mapping[str, Any]) -> Application:
         config = parse_config(ClusterConfig, args)
         _warn_about_logged_credentials(config)
         blocks = _fetch_submitted_blocks(args)
+        if blocks is None:  # They may name a model. Without one, the replicas refuse to start.
+            blocks = {}
+        elif problem := find_missing_model(config, blocks.get(REPLICA, {})):
+            raise ConfigError(problem)
         for warning in find_counter_warnings(config, blocks.get(REPLICA, {})):
             logger.warning("%s", warning)
         # A per-deployment logging_config would override the config file's, including its encoding.
@@ -151,15 +156,18 @@ def _place_rewards(blocks: Mapping[str, Any]) -> dict[str, Any]:
     return {"ray_actor_options": options}
 
 
-def _fetch_submitted_blocks(args: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the `deployments` of the config that Serve is building, which passes only `args`."""
+def _fetch_submitted_blocks(args: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the `deployments` of the config that Serve is building, which passes only `args`.
+
+    The result is None if no such config is found.
+    """
     if ray.is_initialized():
         with contextlib.suppress(NotReady), guard_serve_call():
             for app in list_app_details().values():
                 submitted = app.get("deployed_app_config") or {}
                 if submitted.get("args") == args:
                     return {block["name"]: block for block in submitted.get("deployments", ())}
-    return {}
+    return None
 
 
 def _warn_about_logged_credentials(config: ClusterConfig) -> None:
@@ -250,7 +258,7 @@ def _bind_replicas(
     engine = config.engine
     options = {
         **REPLICA_OPTIONS,
-        "user_config": {"model": engine.model, "revision": engine.revision},
+        "user_config": {"model": engine.model or None, "revision": engine.revision},
         "ray_actor_options": {"num_gpus": count_gpus_per_replica(config)},
         **(shared.to_options(engine.tensor_parallel) if shared else {}),
         **counts,

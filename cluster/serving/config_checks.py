@@ -15,8 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from cluster.config import ALL_GPUS, ClusterConfig, EngineConfig, ReplicaConfig, find_conflicts
+from cluster.config.model_choice import describe_missing_model
 from cluster.data.transforms import check as check_transforms
 from cluster.errors import ConfigError
+from cluster.rewards.plan import needs_model
 from cluster.rewards.validation import find_reward_problems as reward_problems
 from cluster.serving.names import STOP_COMMAND
 
@@ -59,6 +61,17 @@ def check_cluster_config(config: ClusterConfig) -> None:
         )
     if problems:
         raise ConfigError("\n".join(problems))
+
+
+def find_missing_model(config: ClusterConfig, block: Mapping[str, Any]) -> str | None:
+    """Return an error message if the service needs a model, and nothing names one.
+
+    `block` is the Replica deployment's config.
+    """
+    weights = block.get("user_config") or {}
+    if config.engine.model or weights.get("model") or not needs_model(config):
+        return None
+    return describe_missing_model("`engine.model` (--model)")
 
 
 def find_missing_folders(config: ClusterConfig, weights: Mapping[str, Any]) -> Iterator[str]:

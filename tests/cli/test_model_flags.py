@@ -76,26 +76,6 @@ def test_serve_without_a_config_uses_a_gpu_if_there_is_one(device):
     assert engine.get("gpu_memory_utilization") is None
 
 
-@pytest.mark.parametrize(
-    ("command", "flag"),
-    [
-        ("score missing", "--model"),
-        ("annotate missing out", "--model"),
-        ("serve --local --check", "--model"),
-        ("serve unnamed.yaml --check", "--model"),
-        ("train --train missing", "--model"),
-        *[(f"{name} --prompts missing", "--reward.model") for name in ("ppo", "raft", "dpo")],
-    ],
-)
-def test_falling_back_to_the_test_model_warns(command, flag, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    Path("unnamed.yaml").write_text(
-        packaged("serve_local.yaml").read_text().replace("model: tiny", "")
-    )
-    assert "WARNING: No model was specified" in CliRunner().invoke(main, command).stderr
-    assert "WARNING: No model" not in CliRunner().invoke(main, f"{command} {flag} tiny").stderr
-
-
 @pytest.mark.parametrize("command", ["serve", "score", "annotate", "verify", "doctor", "evaluate"])
 def test_reward_settings_are_flags_of_every_command_that_loads_a_model(command):
     words = (

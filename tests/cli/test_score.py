@@ -115,7 +115,6 @@ def test_a_running_service_scores_the_file(flag, plain_app, plain_config, http_p
     out = tmp_path / "out.jsonl"
     done = CliRunner().invoke(main, f"score - {flag} {service} --out {out}", input=rows)
     assert done.exit_code == 1, done.output
-    assert "WARNING: No model" not in done.stderr, done.output
     [reward] = expected(ChatEncoder.load(plain_config.engine), [("Hi", "Yes")])
     assert read_lines(out) == [ROW | {"reward": reward}, {"text": "{oops", "error": ANY}]
     record = json.loads((tmp_path / ".out.jsonl.provenance.json").read_text())

@@ -15,6 +15,7 @@ from typing import Any
 
 from cluster.config import BUILT_IN_MODELS as BUILT_IN_MODELS
 from cluster.config import EngineConfig, split_revision
+from cluster.config.model_choice import require_model
 from cluster.engine.checkpoint import hub
 from cluster.engine.checkpoint.formats import ENCODER_TYPES
 from cluster.engine.checkpoint.tensor_files import list_weight_names, read_shapes
@@ -30,7 +31,12 @@ _CHECKPOINT_FOLDERS = ("*", "*/checkpoint-*", "checkpoints*/*", "checkpoints/*/m
 
 
 def locate(model: str) -> str:
-    """Return the folder of a built-in model, or else `model` itself: a folder or a Hub name."""
+    """Return the folder of a built-in model, or else `model` itself: a folder or a Hub name.
+
+    Raises:
+        ModelRefused: `model` is empty.
+    """
+    require_model(model)
     return str(files("cluster") / "assets" / model) if model in BUILT_IN_MODELS else model
 
 

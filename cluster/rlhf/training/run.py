@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from cluster.config import EngineConfig
+from cluster.config.model_choice import require_model
 from cluster.data.files.input_files import find_input
 from cluster.engine.checkpoint import (
     InputFormat,
@@ -114,6 +115,7 @@ def train_reward_model(
     if not main:
         on_step = say = _ignore
     check_pairs(config)
+    require_model(config.model)
     with open_run(config.out, config.report_to, strict, main) as run:
         manifest = read_manifest(run.folder)
         checkpoints = run.folder / CHECKPOINTS

@@ -167,17 +167,6 @@ def _replace_checkpoint(app: ServeApplicationSchema, checkpoint: Mapping[str, An
         app.args = merged(app.args, {"engine": checkpoint})
 
 
-def uses_default_model(schema: ServeDeploySchema) -> bool:
-    """Return whether an application scores with the built-in model because it names no other."""
-    return any(
-        config.replica.backend != "sleep"
-        and needs_model(config)
-        and "model" not in app.args.get("engine", {})
-        and not get_user_config(app, REPLICA).get("model")
-        for app, config in iter_reward_apps(schema)
-    )
-
-
 def find_warnings(schema: ServeDeploySchema) -> Iterator[str]:
     """Yield a warning for each setting that is valid, but probably not intended."""
     yield from find_revision_warnings(schema)
@@ -282,6 +271,8 @@ def _find_app_problems(
         if reward.app in judges and not reward.adapter:
             yield f"{app.name}: rewards.{name}: {JUDGE_AS_REWARD_MESSAGE}"
     yield from check.find_model_conflict(app.args, weights)
+    if problem := check.find_missing_model(config, replica):
+        yield f"{app.name}: {problem}"
     if needs_model(config):
         yield from check.find_gpu_problems(config, replica)
     elif weights.get("model") or weights.get("adapters"):
