@@ -8,7 +8,7 @@ Field annotations carry the bounds, which `cluster.config.loader` enforces when 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, get_args
 
@@ -19,6 +19,7 @@ from cluster.config.given import DefaultFloat, TracksOmitted
 from cluster.config.judges import CriterionConfig as CriterionConfig
 from cluster.config.judges import JudgeConfig as JudgeConfig
 from cluster.config.loader import STRICT, Count, NotNegative, Positive, Text
+from cluster.config.model_choice import TEST_MODEL
 from cluster.config.rewards import Reward as Reward
 from cluster.config.rewards import RewardConfig as RewardConfig
 from cluster.config.rewards import TotalConfig as TotalConfig
@@ -44,7 +45,7 @@ from cluster.types import (
 Dtype = Literal["bfloat16", "float16", "float32"]
 Layers = Literal["auto", "model", "compiled"]
 
-BUILT_IN_MODELS = ("tiny",)
+BUILT_IN_MODELS = (TEST_MODEL,)
 """The names of the built-in models, which ship with the package."""
 
 
@@ -57,9 +58,9 @@ class EngineConfig(Stored):
         18: ("adapters", "tensor_parallel", "quantization", "head", "retemplate")
     }
 
-    model: Text = "tiny"
+    model: str = ""
     """The reward model: a Hugging Face Hub name, a local folder, or `tiny` for the built-in test
-    model."""
+    model. Whatever loads a model is refused without one."""
     revision: Text | None = None
     """The model's Hub commit, tag or branch. Every score reports the commit that produced it."""
     adapters: Mapping[Text, Text] = field(default_factory=dict, hash=False)
@@ -472,6 +473,11 @@ class ClusterConfig(Stored):
     their weighted sum."""
     recording: RecordingConfig = field(default_factory=RecordingConfig)
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
+
+    def __post_init__(self) -> None:
+        if self.replica.backend == "sleep" and not self.engine.model:
+            # A simulated GPU runs no model, but its clients need some tokenizer.
+            object.__setattr__(self, "engine", replace(self.engine, model=TEST_MODEL))
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         """Omit the default `metrics`, whose class a node of an earlier release cannot load."""
