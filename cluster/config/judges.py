@@ -99,7 +99,8 @@ class JudgeConfig(TracksOmitted):
     """HTTP header that carries the API key. The default is `api-key` if the URL has an
     `api-version`, and otherwise `Authorization` with a bearer token."""
     detect_truncation: bool = True
-    """Reject a verdict if the server's token count shows that it truncated the prompt."""
+    """Reject a verdict if the server's token count shows that it truncated the prompt. Turn this
+    off for a server whose count omits the tokens that it writes to its cache."""
     app: Text | None = None
     """Host the judge on the replicas of this application instead of calling `url`. `self` means the
     application that has this config. The reward is the expected value of the `labels`."""

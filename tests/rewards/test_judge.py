@@ -14,7 +14,6 @@ from support.judge_server import judge_server, said
 from cluster import ClusterConfig
 from cluster.config import JudgeConfig
 from cluster.config.loader import parse_config
-from cluster.data.files.reader import read_rows
 from cluster.errors import error_of
 from cluster.rewards.components import Components, Question
 from cluster.rewards.judges import client as judge_client
@@ -537,26 +536,6 @@ async def test_no_retry_is_sent_before_the_server_allows_it(server):
         reward = judge(server, (429, {}, headers), said("Score: 7"), timeout_s=50)
         assert await reward.score("4") == ["not_ready"]
     assert len(server.asked) == 3
-
-
-@pytest.mark.parametrize("text", ["word " * 3000, "很长的回答" * 2000], ids=["English", "Chinese"])
-async def test_a_silently_truncated_prompt_has_no_verdict(server, text):
-    reply = said("Score: 7") | {"usage": {"prompt_tokens": 2050, "completion_tokens": 3}}
-    assert await judge(server, reply).score("short", text) == [7, "too_long"]
-    assert await judge(server, reply, detect_truncation=False).score(text) == [7]
-
-
-def test_truncation_is_detected_from_the_counts_of_a_real_tokenizer(hub_model, shared_data):
-    from huggingface_hub import hf_hub_download
-    from tokenizers import Tokenizer
-
-    model = hub_model("HuggingFaceTB/SmolLM2-135M-Instruct")
-    tokenizer = Tokenizer.from_file(hf_hub_download(model, "tokenizer.json"))
-    texts = ["\n".join(map(str, row.value.values())) for row in read_rows(shared_data / "llmbar")]
-    counts = {text: len(tokenizer.encode(text)) for text in texts}
-    assert not any(judge_client.is_truncated(text, n) for text, n in counts.items())
-    halved = [judge_client.is_truncated(text, n // 2) for text, n in counts.items() if n >= 512]
-    assert sum(halved) > 0.8 * len(halved)
 
 
 async def test_a_cancelled_call_keeps_only_the_requests_that_another_call_shares(server, release):

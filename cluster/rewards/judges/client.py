@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
-from typing import Any
+from typing import Any, NamedTuple
 
 import aiohttp
 
@@ -35,7 +35,6 @@ from cluster.rewards.judges.replies import (
     is_account_error,
     is_refusal,
     is_retryable,
-    is_truncated,
     may_refuse_limit,
     parse_retry_after,
     raise_request_error,
@@ -45,6 +44,7 @@ from cluster.rewards.judges.replies import (
 )
 from cluster.rewards.judges.reply_timer import ReplyTimer
 from cluster.rewards.judges.slots import Slots
+from cluster.rewards.judges.truncation import TruncationCheck
 from cluster.types import Message
 
 FIRST_PAUSE_S = 0.5
@@ -72,11 +72,16 @@ RecordUsage = Callable[[int, int], None]
 
 __getattr__ = moved_names(
     __name__,
-    dict.fromkeys(
-        ("MAX_PAUSE_S", "MIN_CONTEXT_TOKENS", "TOO_LONG_REMEDY"), "cluster.rewards.judges.replies"
-    )
+    dict.fromkeys(("MAX_PAUSE_S", "TOO_LONG_REMEDY"), "cluster.rewards.judges.replies")
     | {"MAX_BODY_BYTES": "cluster.rewards.judges.bodies"},
 )
+
+
+class _Probed(NamedTuple):
+    """The status of a probe, and the server's count of its tokens or else 0."""
+
+    status: int
+    prompt_tokens: int = 0
 
 
 class JudgeClient:
@@ -119,6 +124,7 @@ class JudgeClient:
         self._timer = ReplyTimer(config, is_strict, self._probe_server)
         self._probe_numbers = itertools.count(1)
         self._quota = QuotaReports()
+        self._truncation = TruncationCheck(self._count_tokens)
         self._paused_until = self._no_retries_until = -math.inf
         self._outage: tuple[float, RewardError] | None = None
         """The last outage as (time, error). Requests queued up to that time get the error."""
@@ -178,12 +184,12 @@ class JudgeClient:
                 status = get_effective_status(status, body)
                 self.last_failure = ""
                 if status == 200:
-                    completion = self._parse_completion(body, prompt, ticket.sent_at)
+                    completion = self._parse_completion(body, ticket.sent_at)
                     if completion.server_fault:
                         self._capacity.note_rejection(ticket)
-                    else:
-                        self._capacity.note_success(ticket, self._slots.has_waiting)
-                    return completion
+                        return completion
+                    self._capacity.note_success(ticket, self._slots.has_waiting)
+                    return await self._require_whole_prompt(messages, completion)
                 if "max_tokens" in request and asks_for_renamed_limit(body):
                     self._options.pop("max_tokens", None)
                     self._options.setdefault("max_completion_tokens", request["max_tokens"])
@@ -223,24 +229,13 @@ class JudgeClient:
 
         The reply counts as usage, but not towards reply times or capacity.
         """
-        sent = [*map(to_openai_message, messages)]
-
-        async def post_limited(names: Sequence[str]) -> int:
-            limits = dict.fromkeys(names, PROBE_TOKENS)
-            return await self._post_probe({**limits, "messages": sent}, is_final=may_refuse_limit)
-
-        configured = [name for name in LIMIT_NAMES if name in self._options]
-        status = await post_limited(LIMIT_NAMES)
-        if may_refuse_limit(status):
-            status = await post_limited(configured or ["max_tokens"])
-        if may_refuse_limit(status) and not configured:
-            status = await post_limited(["max_completion_tokens"])
+        status, _ = await self._post_limited(messages)
         if may_refuse_limit(status):
             # A gateway may refuse on its own. Prompts that differ spread over the replicas behind
             # it, but can all miss the one to which it routes `messages`.
             content = f"{next(self._probe_numbers)}. {PROBE}"
             stand_in = {"messages": [{"role": "user", "content": content}]}
-            status = await self._post_probe(stand_in, is_final=is_refusal)
+            status, _ = await self._post_probe(stand_in, is_final=is_refusal)
         if status == HTTPStatus.OK:
             self._timer.extend_probing()
         return status == HTTPStatus.OK
@@ -250,6 +245,50 @@ class JudgeClient:
         self._timer.close()
         if self._session is not None:
             await self._session.close()
+
+    async def _require_whole_prompt(
+        self, messages: Sequence[Message], completion: Completion
+    ) -> Completion:
+        """Return the reply, with its count only if that is a length. Raises TooLong."""
+        n_tokens = completion.prompt_tokens if self._config.detect_truncation else 0
+        if await self._truncation.is_truncated(messages, n_tokens):
+            n_characters = sum(len(message["content"]) for message in messages)
+            raise TooLong(
+                f"{self.name} read only {n_tokens} tokens of a prompt of {n_characters} "
+                "characters, so it probably truncated the prompt; increase the server's context "
+                "length. If its count merely omits the tokens that it writes to a cache, set "
+                "`judge.detect_truncation: false`"
+            )
+        return completion._replace(prompt_tokens=n_tokens if self._truncation.trusts_counts else 0)
+
+    async def _count_tokens(self, messages: Sequence[Message]) -> int:
+        """Return the server's count of `messages`, or 0 if it rejects them. Raises NotReady."""
+        probed = await self._post_limited(messages)
+        if may_refuse_limit(probed.status):
+            sent = [*map(to_openai_message, messages)]
+            probed = await self._post_probe({"messages": sent}, is_final=may_refuse_limit)
+        if probed.status == HTTPStatus.REQUEST_TIMEOUT:
+            raise NotReady(
+                f"{self.name} did not answer the request that shows whether it read the whole "
+                "prompt; retry, and check the judge server's log if this continues"
+            )
+        return probed.prompt_tokens
+
+    async def _post_limited(self, messages: Sequence[Message]) -> _Probed:
+        """Send `messages` with a small token limit, under each name until one is accepted."""
+        sent = [*map(to_openai_message, messages)]
+
+        async def post(names: Sequence[str]) -> _Probed:
+            limits = dict.fromkeys(names, PROBE_TOKENS)
+            return await self._post_probe({**limits, "messages": sent}, is_final=may_refuse_limit)
+
+        configured = [name for name in LIMIT_NAMES if name in self._options]
+        probed = await post(LIMIT_NAMES)
+        if may_refuse_limit(probed.status):
+            probed = await post(configured or ["max_tokens"])
+        if may_refuse_limit(probed.status) and not configured:
+            probed = await post(["max_completion_tokens"])
+        return probed
 
     async def _wait_for_turn(self, deadline: float) -> float:
         """Wait for `Retry-After` and for a lowered limit, and return the deadline.
@@ -294,10 +333,12 @@ class JudgeClient:
         with suppress(aiohttp.ClientError, OSError, OversizedReply, RewardError):
             status, _, body = await self._post(request)
             if status == 200:
-                self._parse_completion(body, PROBE, sent_at)
+                self._parse_completion(body, sent_at)
 
-    async def _post_probe(self, changes: Mapping[str, Any], is_final: Callable[[int], bool]) -> int:
-        """Return a probe's status, and repeat it unless a failure `is_final`.
+    async def _post_probe(
+        self, changes: Mapping[str, Any], is_final: Callable[[int], bool]
+    ) -> _Probed:
+        """Send a probe, and repeat it unless a failure `is_final`.
 
         Its tries share `timeout_s`. The pauses do not count, because a rate limit is no silence.
         """
@@ -310,39 +351,42 @@ class JudgeClient:
             sent_at = time.monotonic()
             try:
                 async with asyncio.timeout(left_s):
-                    status, headers, body = await self._post_probe_once(request)
+                    (status, n_tokens), headers, body = await self._post_probe_once(request)
             except TimeoutError:
                 break
             left_s -= time.monotonic() - sent_at
             if status == HTTPStatus.OK:
-                return status
+                return _Probed(status, n_tokens)
             if "max_tokens" in request and asks_for_renamed_limit(body):
                 request["max_completion_tokens"] = request.pop("max_tokens")
                 pause_s = 0.0
                 continue
             if is_final(status):
-                return status
+                return _Probed(status)
             pause_s = max(backoff, parse_retry_after(headers))
             backoff = min(2 * backoff, MAX_BACKOFF_FACTOR * FIRST_PAUSE_S)
-        return HTTPStatus.REQUEST_TIMEOUT
+        return _Probed(HTTPStatus.REQUEST_TIMEOUT)
 
-    async def _post_probe_once(self, request: dict[str, Any]) -> tuple[int, Mapping[str, str], str]:
+    async def _post_probe_once(
+        self, request: dict[str, Any]
+    ) -> tuple[_Probed, Mapping[str, str], str]:
         """Return the response, with status 502 for a lost connection or an aborted reply."""
         try:
             status, headers, body = await self._post(request)
         except (aiohttp.ClientError, OSError):
-            return HTTPStatus.BAD_GATEWAY, {}, ""
+            return _Probed(HTTPStatus.BAD_GATEWAY), {}, ""
         except OversizedReply:  # It counts as malformed, so that it is not bought again.
-            return HTTPStatus.INTERNAL_SERVER_ERROR, {}, ""
+            return _Probed(HTTPStatus.INTERNAL_SERVER_ERROR), {}, ""
         status = get_effective_status(status, body)
-        if status == HTTPStatus.OK:
-            completion, usage = read_completion(body, self._quote)
-            self._record_usage(usage, prompt="")
-            if usage is None:  # As with a 500, the small token limit may have left no valid reply.
-                return HTTPStatus.INTERNAL_SERVER_ERROR, headers, ""
-            if completion.server_fault:
-                return HTTPStatus.BAD_GATEWAY, headers, ""
-        return status, headers, body
+        if status != HTTPStatus.OK:
+            return _Probed(status), headers, body
+        completion, usage = read_completion(body, self._quote)
+        n_tokens = self._record_usage(usage)
+        if usage is None:  # As with a 500, the small token limit may have left no valid reply.
+            return _Probed(HTTPStatus.INTERNAL_SERVER_ERROR), headers, ""
+        if completion.server_fault:
+            return _Probed(HTTPStatus.BAD_GATEWAY), headers, ""
+        return _Probed(status, n_tokens), headers, body
 
     def _is_passing(self, status: int, headers: Mapping[str, str], body: str) -> bool:
         """Return whether an error is worth a wait, although it may look like one of the account."""
@@ -400,9 +444,9 @@ class JudgeClient:
             body = await read_body(response, has_logprobs=bool(request.get("logprobs")))
             return response.status, response.headers, body
 
-    def _parse_completion(self, body: str, prompt: str, sent_at: float) -> Completion:
+    def _parse_completion(self, body: str, sent_at: float) -> Completion:
         completion, usage = read_completion(body, self._quote)
-        n_tokens = 0 if usage is None else self._record_usage(usage, prompt)
+        n_tokens = 0 if usage is None else self._record_usage(usage)
         if completion.server_fault:
             return completion
         self._timer.note_reply(sent_at, count_generated(usage))
@@ -411,22 +455,15 @@ class JudgeClient:
         self._outage = None
         return completion._replace(prompt_tokens=n_tokens)
 
-    def _record_usage(self, usage: Any, prompt: str) -> int:
-        """Report the token counts, and return the prompt's if it can be trusted, or else 0."""
+    def _record_usage(self, usage: Any) -> int:
+        """Report the token counts, and return the prompt's, or 0 if there is none."""
         try:
             prompt_tokens = int(usage["prompt_tokens"])
             self._report_tokens(prompt_tokens, int(usage["completion_tokens"]))
         except (KeyError, TypeError, ValueError, OverflowError):  # not every server reports usage
             self._report_tokens(0, 0)  # The reply still counts as progress.
             return 0
-        if self._config.detect_truncation and is_truncated(prompt, prompt_tokens):
-            raise TooLong(
-                f"{self.name} read only {prompt_tokens} tokens of a prompt of {len(prompt)} "
-                "characters, so it probably truncated the prompt; increase the server's context "
-                "length. If the server merely omits cached tokens from its count, set "
-                "`judge.detect_truncation: false`"
-            )
-        return prompt_tokens if self._config.detect_truncation else 0
+        return prompt_tokens
 
     def _quote(self, text: str) -> str:
         return repr(self._endpoint.scrub(text)[:300])

@@ -14,11 +14,6 @@ from cluster.errors import ConfigError, ScoringFailed, TooLong
 
 MAX_PAUSE_S = 60.0
 """The longest `Retry-After` that is honoured."""
-MIN_CONTEXT_TOKENS = 256
-"""The smallest `prompt_tokens` in a judge's reply that can indicate a truncated prompt.
-
-No judge has a smaller context window, so a lower count is probably a placeholder.
-"""
 TOO_LONG_REMEDY = (
     "the prompt is too long for the judge, so shorten the sample or increase the judge's context "
     "length"
@@ -49,7 +44,6 @@ _CONTEXT_OVERFLOW = re.compile(
 )
 _ERROR_KEY = re.compile(r'"error"\s*:')
 """This spares a long reply a second parse if `error` is merely one of its listed tokens."""
-_AT_LEAST_ONE_TOKEN = re.compile(r"\b[A-Za-z]+\b|\d{1,3}|[\u3040-\u9fff]{1,3}")
 
 
 class Completion(NamedTuple):
@@ -183,18 +177,6 @@ def raise_request_error(status: int, body: str, message: str, budget: object) ->
 def blame_config(rejection: str) -> ConfigError:
     """Return the error for a rejection that the prompt did not cause."""
     return ConfigError(f"{rejection}; check the judge's url, model, key, quota and options")
-
-
-def is_truncated(prompt: str, prompt_tokens: int) -> bool:
-    """Return whether the judge server appears to have truncated `prompt`.
-
-    That is the case if `prompt_tokens`, the count that it reports, is clearly below the number of
-    words in the prompt.
-    """
-    if prompt_tokens < MIN_CONTEXT_TOKENS:
-        return False
-    n_words = max(len(prompt.split()), len(_AT_LEAST_ONE_TOKEN.findall(prompt)))
-    return prompt_tokens < 0.9 * n_words
 
 
 def count_generated(usage: Any) -> int:
