@@ -25,8 +25,8 @@ class MathRule(Stored):
     `\\frac{1}{2}` or `0.5`, or a list of accepted ones. `a.b` selects a nested field."""
     require_reasoning: bool = False
     """Give 0 unless the response contains reasoning that has ended, for example with `</think>`.
-    Set this if the policy's chat template puts `<think>` into the prompt. A response that is cut
-    off while reasoning then contains no tag, and would otherwise be graded as a final answer."""
+    Set this if the policy's chat template puts `<think>` into the prompt, and your own client sends
+    responses without it. One that is cut off while reasoning then looks like a final answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,8 +45,8 @@ class ExactRule(Stored):
     """Treat upper and lower case as equal."""
     require_reasoning: bool = False
     """Give 0 unless the response contains reasoning that has ended, for example with `</think>`.
-    Set this if the policy's chat template puts `<think>` into the prompt. A response that is cut
-    off while reasoning then contains no tag, and would otherwise be graded as a final answer."""
+    Set this if the policy's chat template puts `<think>` into the prompt, and your own client sends
+    responses without it. One that is cut off while reasoning then looks like a final answer."""
     normalize: bool = False
     """Ignore case, spacing, ASCII punctuation and the articles a, an and the, as the exact match of
     question answering does. It is not for numbers: `-1.5` then equals `15`."""
@@ -95,7 +95,7 @@ class LengthRule(Stored):
     part: ResponsePart = "full"
     """Part of the response to evaluate: `reasoning`, `answer` (the final answer), `full` (both,
     including the reasoning's tags, such as `<think>`) or `episode` (the full text and the tool
-    calls of every assistant turn)."""
+    calls of every assistant turn). If a rollout uses tools, `full` counts the episode."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,4 +136,5 @@ class RuleConfig(Stored):
     py3langid. Code, formulas and sentences that are too short to identify are ignored."""
     relative_length: ResponsePart | None = None
     """Compares the length of this part of the responses in a group, in characters. The shortest
-    gets 1 more than the longest, and the group's mean is 0."""
+    gets 1 more than the longest, and the group's mean is 0. If one of them uses tools, `full`
+    counts the episodes."""

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from cluster.data.response import Response
+from cluster.data.response import Response, is_tool_use
 from cluster.types import Message
 
 
-def list_assistant_turns(response: Response) -> list[int]:
-    """Return the positions of the assistant's turns in the whole chat."""
-    earlier = [i for i, message in enumerate(response.messages) if message["role"] == "assistant"]
-    return earlier if response.is_missing else [*earlier, len(response.messages)]
+def find_episode_start(messages: Sequence[Message]) -> int:
+    """Return the position of the first assistant turn, or the number of messages without one."""
+    turns = (i for i, message in enumerate(messages) if message["role"] == "assistant")
+    return next(turns, len(messages))
 
 
 def uses_tools(response: Response) -> bool:
     """Return whether the chat has a tool call or a tool's result."""
-    return bool(response.tool_calls) or any(map(_is_tool_use, response.messages))
+    return bool(response.tool_calls) or any(map(is_tool_use, response.context))
 
 
 def join_policy_text(response: Response) -> str:
@@ -28,12 +28,6 @@ def join_policy_text(response: Response) -> str:
         texts.append(turn.full_text)
         texts.extend(map(_format_call, turn.tool_calls))
     return "\n".join(filter(None, texts))
-
-
-def _is_tool_use(message: Message) -> bool:
-    # For a model whose template has no tools, hooks send a result as a user's text.
-    is_result = message["role"] == "tool" or message["content"].startswith("<tool_response>")
-    return is_result or bool(message.get("tool_calls"))
 
 
 def _iter_policy_turns(response: Response) -> Iterator[Response]:

@@ -138,9 +138,10 @@ def count_opening(messages: Sequence[Mapping[str, Any]]) -> int:
 def hash_prompt(messages: Sequence[Mapping[str, Any]], salt: str = "") -> bytes:
     """Return a key that is equal for the rollouts of one prompt, for statistics without ids.
 
-    The prompt ends before the first use of a tool, or else before the last message.
+    The prompt ends before the first use of a tool, or else before the last assistant turn.
     """
-    end = len(messages) - 1
+    turns = [i for i, message in enumerate(messages) if message["role"] == "assistant"]
+    end = turns[-1] if turns else len(messages) - 1
     for i, message in enumerate(messages):
         if message.get("tool_calls") or (i and message["role"] == "tool"):
             end = i - (message["role"] == "tool")

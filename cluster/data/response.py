@@ -129,7 +129,7 @@ class Response(Stored):
         reasoning_content: Reasoning that arrived separately from `text`.
         tool_calls: The structured tool calls of the turn, in OpenAI's format.
         tools: The JSON schemas of the tools that the assistant could call.
-        is_missing: Whether the rollout stopped before the assistant could reply.
+        tail: If the chat goes on after the turn, the turn's own message and all later ones.
     """
 
     messages: list[Message]
@@ -138,7 +138,22 @@ class Response(Stored):
     reasoning_content: str = ""
     tool_calls: Sequence[Mapping[str, Any]] = ()
     tools: Sequence[Mapping[str, Any]] = ()
-    is_missing: bool = False
+    tail: Sequence[Message] = ()
+
+    @property
+    def following(self) -> list[Message]:
+        """The messages of tools and users after the turn."""
+        return list(self.tail[1:])
+
+    @property
+    def context(self) -> list[Message]:
+        """The whole chat, without the turn if that is its last message."""
+        return [*self.messages, *self.tail]
+
+    @property
+    def tool_has_last_word(self) -> bool:
+        """Whether the rollout stopped after a tool's result, before the assistant could reply."""
+        return any(map(is_tool_use, self.tail))
 
     @property
     def reasoning(self) -> str:
@@ -155,12 +170,12 @@ class Response(Stored):
     def finished(self) -> bool:
         """Whether the response is complete.
 
-        It is not if generation stopped inside the reasoning or before the turn, or if the row's
-        `finish_reason` field is `length` or `abort`.
+        It is not if generation stopped inside the reasoning, if a tool has the last word, or if
+        the row's `finish_reason` field is `length` or `abort`.
         """
         if str(self.fields.get("finish_reason")) in ("length", "abort") or self._only_reasoning:
             return False
-        return not self.is_missing and split_reasoning(self.text).closed
+        return not self.tool_has_last_word and split_reasoning(self.text).closed
 
     @property
     def full_text(self) -> str:
@@ -175,9 +190,21 @@ class Response(Stored):
         opened = f"<think>\n{self.reasoning_content.strip()}"
         return opened if self._only_reasoning else f"{opened}\n</think>\n\n{self.text.lstrip()}"
 
+    def with_context(self, context: Sequence[Message]) -> Response:
+        """Return the response with an edited copy of its `context`, message for message."""
+        position = len(self.messages)
+        return replace(self, messages=list(context[:position]), tail=tuple(context[position:]))
+
     @property
     def _only_reasoning(self) -> bool:
         return bool(self.reasoning_content) and not (self.text or self.tool_calls)
+
+
+def is_tool_use(message: Message) -> bool:
+    """Return whether a message has a tool call or a tool's result."""
+    # For a model whose template has no tools, hooks send a result as a user's text.
+    is_result = message["role"] == "tool" or message["content"].startswith("<tool_response>")
+    return is_result or bool(message.get("tool_calls"))
 
 
 def parse_response(
@@ -186,9 +213,7 @@ def parse_response(
     reader: Reader | None = None,
     converter: Converter = BUILT_IN,
 ) -> Response:
-    """Parse the last assistant turn of a conversation.
-
-    A rollout that stopped after a tool result or another reply has an empty, unfinished response.
+    """Parse the last assistant turn of a conversation, even if other messages follow it.
 
     Args:
         conversation: Messages, a (prompt, response) pair, or text in a known chat template.
@@ -220,17 +245,19 @@ def build_response(
             "response; send messages or a (prompt, response) pair, not "
             + ("token ids" if isinstance(chat, np.ndarray) else f"bare text, or {SET_POLICY}")
         )
-    if not any(message["role"] == "assistant" for message in chat):
+    turns = [i for i, message in enumerate(chat) if message["role"] == "assistant"]
+    if not turns:
         role = chat[-1]["role"] if chat else "system"
         raise InvalidInput(
             f"the last message must be the assistant's response, but its role is {role!r:.40}"
         )
-    if chat[-1]["role"] != "assistant":
-        return Response(chat, "", fields or {}, tools=tools, is_missing=True)
-    *messages, last = chat
+    position = turns[-1]
+    messages = list(chat[:position])
+    last = chat[position]
+    tail = tuple(chat[position:]) if position < len(chat) - 1 else ()
     reasoning = last.get("reasoning_content", "")
     calls = last.get("tool_calls", ())
-    return Response(messages, last["content"], fields or {}, reasoning, calls, tools)
+    return Response(messages, last["content"], fields or {}, reasoning, calls, tools, tail)
 
 
 def move_prefill(sample: Sample, reading: Reading) -> Checked:

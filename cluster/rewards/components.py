@@ -16,12 +16,11 @@ from cluster.config.judges import JudgeConfig
 from cluster.config.rules import ResponsePart
 from cluster.data.conversation import Reader
 from cluster.data.converter import BUILT_IN, Converter
-from cluster.data.response import Response, parse_response
+from cluster.data.response import parse_response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.errors import ConfigError, RewardError
 from cluster.rewards.backlog import describe_backend, describe_setting
-from cluster.rewards.episode_warnings import find_episode_warning
 from cluster.rewards.function_calls import (
     Emit,
     prepare_response,
@@ -203,15 +202,9 @@ class Components:
             create = partial(self._make_component, name, digest)
             shared = cache(create)
 
-            def find_warning(i: int) -> str:
-                response = responses[i]
-                if not isinstance(response, Response):
-                    return ""
-                return find_episode_warning(name, self._plan.rewards[name], response)
-
             def store(results: Mapping[int, Result]) -> None:
                 new = {
-                    i: (shared if type(result) is float else create)(result, find_warning(i))
+                    i: (shared if type(result) is float else create)(result)
                     for k, result in results.items()
                     if name not in rows[i := indices[k]]
                 }
@@ -257,24 +250,17 @@ class Components:
                 lengths = compare_lengths([responses[i] for i in unit], backend)
                 emit(dict(zip(unit, lengths, strict=True)))
 
-    def _make_component(self, name: str, digest: str, result: Result, warning: str) -> Component:
+    def _make_component(self, name: str, digest: str, result: Result) -> Component:
         source = self._sources[name]
         revision = ""
         settings = digest
         if isinstance(result := to_result(result), RewardError):
-            return replace(make_failed_component(source, result), settings=digest, warning=warning)
+            return replace(make_failed_component(source, result), settings=digest)
         if model := getattr(result, "model", None):
             model_name, revision, settings = model
             source = f"{source}: {model_name}@{revision}"
         parts = getattr(result, "parts", {})
-        return Component(
-            float(result),
-            source,
-            parts=parts,
-            revision=revision,
-            settings=settings,
-            warning=warning,
-        )
+        return Component(float(result), source, parts=parts, revision=revision, settings=settings)
 
     def _create_backend(self, name: str, config: RewardConfig) -> WorkerPool | Judge | ResponsePart:
         def count(n_prompt: int, n_completion: int) -> None:

@@ -9,7 +9,7 @@ from cluster.config.rules import ResponsePart
 from cluster.data.failure_kinds import LONE_MEMBER
 from cluster.data.response import Response
 from cluster.errors import IncompleteInput, RewardError, ScoringFailed, error_of
-from cluster.rewards.rules import select_part
+from cluster.rewards.rules import choose_measured_part, select_part
 
 _REMEDY = (
     "send all responses to a prompt in one `score` call, with `groups` (over HTTP, a `group` in "
@@ -63,7 +63,8 @@ def make_lone_member_error() -> RewardError:
 
 def compare_lengths(group: Sequence[Response], part: ResponsePart) -> list[float]:
     """Return each member's shortness from 0 (the longest) to 1 (the shortest), minus the mean."""
-    lengths = [len(select_part(member, part).strip()) for member in group]
+    measured = choose_measured_part(group, part)
+    lengths = [len(select_part(member, measured).strip()) for member in group]
     span = max(lengths) - min(lengths)
     mean = fmean(lengths)
     return [(mean - length) / span if span else 0.0 for length in lengths]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import string
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from functools import cache
@@ -25,7 +25,7 @@ from cluster.config import (
     RuleConfig,
 )
 from cluster.config.rules import ResponsePart
-from cluster.data.episode import join_policy_text
+from cluster.data.episode import join_policy_text, uses_tools
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.response import Response as Response
 from cluster.data.response import split_reasoning
@@ -144,6 +144,8 @@ def _make_json_rule(config: JsonRule) -> Rule:
         return False
 
     def rule(response: Response) -> float:
+        if response.tool_has_last_word:
+            return 0.0
         # The raw text comes first because a JSON string may contain reasoning tags.
         texts = (response.text, response.answer)
         unboxed = tuple(map(remove_box_tokens, texts))
@@ -154,7 +156,7 @@ def _make_json_rule(config: JsonRule) -> Rule:
 
 def _make_length_rule(config: LengthRule) -> Rule:
     def rule(response: Response) -> float:
-        text = select_part(response, config.part)
+        text = select_part(response, choose_measured_part([response], config.part))
         length = len(_split_words(text) if config.unit == "words" else text)
         over = 0 if config.max is None else length - config.max
         if length < config.min or over > config.soft:
@@ -252,6 +254,11 @@ def select_part(response: Response, part: ResponsePart) -> str:
     if part == "full":
         return response.full_text
     return response.answer if part == "answer" else response.reasoning
+
+
+def choose_measured_part(responses: Sequence[Response], part: ResponsePart) -> ResponsePart:
+    """Return the part whose length counts. With tools, the last turn is not the full response."""
+    return "episode" if part == "full" and any(map(uses_tools, responses)) else part
 
 
 def _has_final_answer(response: Response, require_reasoning: bool) -> bool:

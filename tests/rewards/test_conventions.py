@@ -13,7 +13,7 @@ from cluster import ClusterConfig
 from cluster.config.loader import parse_config
 from cluster.data.failures import component_error
 from cluster.data.response import parse_response
-from cluster.errors import ConfigError, IncompleteInput, RewardError, ScoringFailed
+from cluster.errors import ConfigError, IncompleteInput, RewardError, ScoringFailed, TooLong
 from cluster.rewards.components import Components, Question
 from cluster.rewards.function_calls import prepare_response
 from cluster.rewards.functions.binding import bind_function
@@ -232,12 +232,17 @@ def test_text_is_not_made_up_from_messages(score, turns):
     assert score(code, chat, {"@trainer": {"@text": "abc"}}) == 3
 
 
-def test_an_attribute_that_slime_could_not_send_is_absent_with_one_warning(score, capsys):
+def test_a_default_never_replaces_an_attribute_that_slime_could_not_send(score):
     code = "def f(args, sample): return len(getattr(sample, 'trace', 'ab'))"
-    fields = {"@trainer": {"@sample": {"@unsent": ["trace", "unused"]}}}
-    assert [score(code, ("Q", text), fields) for text in "ab"] == [2, 2]
-    [warning] = capsys.readouterr().err.splitlines()
-    assert "finds no `sample.trace`" in warning
+
+    def score_with(attributes):
+        return score(code, ("Q", "a"), {"@trainer": {"@sample": attributes}})
+
+    assert score_with({"@unsent": ["unused"]}) == 2
+    with pytest.raises(IncompleteInput, match=r"`sample\.trace`.*`sample\.metadata`"):
+        score_with({"@unsent": ["trace"]})
+    with pytest.raises(TooLong, match=r"`sample\.trace`"):
+        score_with({"@unsent": ["trace"], "@oversized": ["trace"]})
 
 
 def test_slimes_own_class_has_no_made_up_attributes(score, monkeypatch):

@@ -18,6 +18,7 @@ from cluster.data.trainer_values import (
     COMPLETION,
     CONSIDERED,
     FROM_TRAINER,
+    OVERSIZED,
     PARSED_TEXT,
     PROMPT,
     QUERY,
@@ -26,7 +27,7 @@ from cluster.data.trainer_values import (
     UNSENT,
     split_trainer_values,
 )
-from cluster.errors import IncompleteInput
+from cluster.errors import IncompleteInput, TooLong
 
 MISSING: Any = object()
 _OTHER_NAMES = {
@@ -82,7 +83,12 @@ class Inputs:
         for each in (name, *_OTHER_NAMES.get(name, ())):
             if (value := get_field(self.fields, each, MISSING)) is not MISSING:
                 return value
-        return [*self._response.messages, self._reply] if name == "messages" else MISSING
+        if name != "messages":
+            return MISSING
+        response = self._response
+        # A control has another text than the turn in the tail.
+        turn = {**response.tail[0], "content": response.text} if response.tail else self._reply
+        return [*response.messages, turn, *response.following]
 
     @property
     def text(self) -> str:
@@ -91,7 +97,7 @@ class Inputs:
             return str(self._values[TEXT])
         response = self._response
         has_turns = any(message["role"] == "assistant" for message in response.messages)
-        is_parsed = response.tool_calls or response.reasoning_content
+        is_parsed = response.tool_calls or response.reasoning_content or response.tool_has_last_word
         if has_turns or is_parsed or FROM_TRAINER in self._values:
             raise IncompleteInput(
                 "the function needs the text that the policy wrote, which cannot be restored from "
@@ -151,23 +157,21 @@ def _derive_sample_class(base: Any) -> Any:
         def __getattribute__(self, name: str) -> Any:
             # A dataclass's default, such as a length of 0, would give a wrong reward.
             own = super().__getattribute__("__dict__")
+            if name in own.get(OVERSIZED, ()):  # The policy may have written it.
+                raise TooLong(
+                    f"the function reads `sample.{name}`, which is too long for slime's hook to "
+                    "send; store it in `sample.metadata`"
+                )
             if name not in own and name in known:
                 raise IncompleteInput(
                     f"the function reads `sample.{name}`, which the caller did not send; see the "
                     "manual for the attributes that slime's hook sends"
                 )
             if name not in own and name in own.get(UNSENT, ()):
-                _warn_about_unsent(name)
+                raise IncompleteInput(
+                    f"the function reads `sample.{name}`, whose value slime's hook cannot send; "
+                    "store it in `sample.metadata`, as a JSON value"
+                )
             return super().__getattribute__(name)
 
     return Sample
-
-
-@cache
-def _warn_about_unsent(name: str) -> None:
-    print(
-        f"WARNING: a reward function finds no `sample.{name}`, because slime's hook cannot send "
-        "its value; if the reward depends on it, store it in `sample.metadata`",
-        file=sys.stderr,
-        flush=True,
-    )

@@ -5,22 +5,28 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn
 
 from jinja2 import StrictUndefined, Template, TemplateError, UndefinedError, meta, nodes
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from cluster.config.judges import JudgeConfig
-from cluster.data.episode import list_assistant_turns
+from cluster.data.episode import find_episode_start
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.media import has_media, list_images, without_media
-from cluster.data.response import Response, remove_earlier_reasoning, split_reasoning
+from cluster.data.response import Response, split_reasoning
 from cluster.data.serialized import load_json
 from cluster.errors import ConfigError, IncompleteInput
 from cluster.rewards.judges.defaults import apply_defaults
 from cluster.rewards.judges.frame import Frame
-from cluster.rewards.judges.transcript import TaggedLayout, format_chat, hide_reasoning, to_json
+from cluster.rewards.judges.transcript import (
+    TaggedLayout,
+    format_chat,
+    hide_reasoning,
+    imitates_turn,
+    list_episode_texts,
+    to_json,
+)
 from cluster.rewards.judges.transcript import format_response as format_response
 from cluster.types import Message
 
@@ -77,7 +83,6 @@ class PromptRenderer:
     """
 
     def __init__(self, config: JudgeConfig) -> None:
-        self._is_built_in = not config.has_own_prompt
         self._config = config = apply_defaults(config)
         entries = config.messages or [{"role": "user", "content": config.prompt or ""}]
         self._templates = [None if isinstance(e, str) else _compile_message(e) for e in entries]
@@ -118,7 +123,10 @@ class PromptRenderer:
 
         Both follow the first `n_shared` messages before `response`, or all of them if None.
         """
-        starts = [self._find_start(each) for each in (first, second) if isinstance(each, Response)]
+        members = [each for each in (first, second) if isinstance(each, Response)]
+        starts = [self._find_start(each) for each in members]
+        if n_shared is not None and _needs_tags(members, n_shared):
+            starts.append(n_shared)
         start = min((each for each in starts if each is not None), default=None)
         if start is not None and n_shared is not None:
             start = min(start, n_shared)
@@ -151,30 +159,22 @@ class PromptRenderer:
     def _find_start(self, response: Response) -> int | None:
         """Return the position of the first message to rate, or None if that is only the answer."""
         if self._config.part == "episode":
-            return list_assistant_turns(response)[0]
-        if self._is_built_in and response.is_missing:
-            return list_assistant_turns(response)[-1]
-        return None
+            return find_episode_start(response.messages)
+        return len(response.messages) if response.tail else None
 
     def _format_response(
         self, response: Response | str, start: int | None, n_shared: int | None
     ) -> str:
         if start is not None:
             return self._tagged.format_response(response, start)
-        if isinstance(response, str):
-            text = response
-        elif self._is_built_in:
-            text = format_response(response, n_shared, remove_earlier_reasoning)
-        else:
-            text = format_response(response, n_shared)
+        text = response if isinstance(response, str) else format_response(response, n_shared)
         escaped: str = self.frame.escape(text)
         return escaped
 
     def _format_chat(self, history: Sequence[Message], response: Response, is_tagged: bool) -> str:
-        if is_tagged:
+        if is_tagged or imitates_turn(list_episode_texts(history)):
             return self._tagged.format_chat(history, response.tools)
-        if self._is_built_in:
-            history = [*map(hide_reasoning, history)]
+        history = [*map(hide_reasoning, history)]
         escaped: str = self.frame.escape(format_chat(history, response.tools))
         return escaped
 
@@ -183,15 +183,15 @@ class PromptRenderer:
     ) -> dict[str, Any]:
         """Return the variables. See `_find_start` for `start`, and `render_pair` for `n_shared`."""
         escape = self.frame.escape
-        shared = response.messages[:n_shared]
+        shared = response.context[:n_shared]
         history = shared[:start]
         variables: dict[str, Any] = {
             _IMAGES: [list_images([message]) for message in history],
             _RESPONSE_IMAGES: list_images(shared[len(history) :]),
         }
-        if has_media(response.messages):  # A template could print their data URIs.
+        if has_media(response.context):  # A template could print their data URIs.
             history = [*map(without_media, history)]
-            response = replace(response, messages=[*map(without_media, response.messages)])
+            response = response.with_context([*map(without_media, response.context)])
         variables["parsed"] = _Escaped(response, escape)
         for name in self.variables & response.fields.keys():
             variables[name] = _mark_null(escape(to_builtin(response.fields[name])), name)
@@ -228,6 +228,13 @@ class PromptRenderer:
         return Prompt(messages, quotable, variables)
 
 
+def _needs_tags(members: Sequence[Response], n_shared: int) -> bool:
+    """Return whether compared members have several turns, and a text could pose as another one."""
+    own = [hide_reasoning(message) for each in members for message in each.messages[n_shared:]]
+    texts = [message["content"] for message in own]
+    return bool(own) and imitates_turn([*texts, *(each.answer for each in members)])
+
+
 def with_neutral_image(prompt: Prompt) -> Prompt:
     """Return `prompt` with one harmless image in the place of any that it has."""
     messages = [
@@ -262,7 +269,8 @@ def _add_turn_images(
 
 def _escape_turn(message: Message, escape: Callable[[Any], Any]) -> Any:
     """Return an earlier turn without its reasoning and markers."""
-    turn = escape({key: value for key, value in message.items() if key != "reasoning_content"})
+    visible = hide_reasoning(message)
+    turn = escape({key: value for key, value in visible.items() if key != "reasoning_content"})
     for call in turn.get("tool_calls") or ():
         function = call.get("function", call)
         # A server decodes the arguments, so an escape such as \u003c would become a marker there.

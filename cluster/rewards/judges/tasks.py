@@ -129,7 +129,7 @@ class Tasks:
         n_shared = _count_shared_messages(group)
         if self._config.part != "episode":  # A simulated user may open each episode differently.
             _require_shared_prompt(group, n_shared)
-        if any(has_media(member.messages[n_shared:]) for member in group):
+        if any(has_media(member.context[n_shared:]) for member in group):
             raise IncompleteInput(
                 "the members of a group have different images, but a comparison shows only those "
                 "of the shared prompt; use a judge that rates each response, or set `media: ignore`"
@@ -256,7 +256,7 @@ def _average(verdicts: Mapping[Pair, Result]) -> dict[int, Rating]:
 
 def _count_shared_messages(group: Sequence[Response]) -> int:
     """Return how many messages all members begin with."""
-    columns = zip(*(member.messages for member in group), strict=False)
+    columns = zip(*(member.context for member in group), strict=False)
     n_shared = 0
     for first, *others in columns:
         if any(other != first for other in others):
@@ -267,8 +267,8 @@ def _count_shared_messages(group: Sequence[Response]) -> int:
 
 def _require_shared_prompt(group: Sequence[Response], n_shared: int) -> None:
     """Raise IncompleteInput if the members seem to answer different prompts."""
-    is_whole = all(len(member.messages) == n_shared for member in group)
-    if not is_whole and not any(m["role"] == "user" for m in group[0].messages[:n_shared]):
+    is_whole = all(len(member.context) == n_shared for member in group)
+    if not is_whole and not any(m["role"] == "user" for m in group[0].context[:n_shared]):
         raise IncompleteInput(
             f"the members of a group differ in message {n_shared}, before they share a user "
             "message; give responses to different prompts different group ids, or set "
