@@ -11,6 +11,7 @@ import re
 import shutil
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -41,6 +42,10 @@ SHAPES_MESSAGE = (
     f"its tensor shapes do not match its {ADAPTER_CONFIG}, its base model, or a head with one "
     "output"
 )
+SUPPORTED_VARIANTS = frozenset(
+    {"BdLoraLinearVariant", "KasaLinearVariant", "MiCALinearVariant", "MiCAEmbeddingVariant"}
+)
+"""PEFT's variants of LoRA that give the same outputs without PEFT's own model wrapper."""
 
 
 @contextmanager
@@ -121,6 +126,7 @@ def add_adapter(module: Any, config: EngineConfig, handled: Collection[str] = ()
             "it into the base model (PEFT's merge_and_unload, then save_pretrained) and load the "
             "result"
         )
+    _require_supported_variants(module, config)
     if hasattr(module.score, "lora_A"):
         raise ModelRefused(
             f"the adapter {config.model!r} applies LoRA to the `score` head, which is not "
@@ -129,6 +135,24 @@ def add_adapter(module: Any, config: EngineConfig, handled: Collection[str] = ()
         )
     module.score = getattr(module.score, "modules_to_save", {"default": module.score})["default"]
     module.to(module.device)
+
+
+def _require_supported_variants(module: Any, config: EngineConfig) -> None:
+    # An older PEFT ignores this key, and so builds no variant.
+    if read_json_file(config, ADAPTER_CONFIG).get("alora_invocation_tokens"):
+        raise ModelRefused(
+            f"the adapter {config.model!r} is an Activated LoRA (alora_invocation_tokens), which "
+            "only PEFT's own model can apply; train a plain LoRA adapter, or call that model from "
+            "a reward function"
+        )
+    variants = (getattr(part, "lora_variant", {}).values() for part in module.modules())
+    names = {type(variant).__name__ for variant in chain.from_iterable(variants)}
+    if unknown := sorted(names - SUPPORTED_VARIANTS):
+        raise ModelRefused(
+            f"the adapter {config.model!r} uses an unsupported variant of LoRA ({unknown[0]}). "
+            "Merge it into the base model (PEFT's merge_and_unload, then save_pretrained) and load "
+            "the result"
+        )
 
 
 def _copy_saved_modules(module: Any, path: Path) -> None:

@@ -169,12 +169,25 @@ def test_an_adapter_must_match_the_base_weights_and_template(tmp_path, random_ch
     [
         ("language_model", {}, "neither the adapter .* nor its base model has a `score` head"),
         ("random_checkpoint", {"use_dora": True}, "such as DoRA .*magnitude.* Merge it"),
+        ("random_checkpoint", {"alora_invocation_tokens": [7]}, "is an Activated LoRA"),
         ("random_checkpoint", {"target_modules": ["score"]}, "applies LoRA to the `score` head"),
     ],
 )
 def test_an_unsupported_adapter_is_rejected(tmp_path, request, base, options, reason):
     with pytest.raises(ModelRefused, match=reason):
         load_engine(save_adapter(tmp_path, request.getfixturevalue(base), **options))
+
+
+def test_only_known_variants_of_lora_load(tmp_path, random_checkpoint, monkeypatch):
+    adapter = save_adapter(tmp_path, random_checkpoint, init_lora_weights="mica")
+    load_engine(adapter)
+
+    from peft.tuners.lora import variants
+
+    future = type("FutureVariant", (variants.MiCALinearVariant,), {})
+    monkeypatch.setattr(variants, "MiCALinearVariant", future)
+    with pytest.raises(ModelRefused, match=r"unsupported variant of LoRA \(FutureVariant\)"):
+        load_engine(adapter)
 
 
 @pytest.mark.thorough
