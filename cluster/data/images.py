@@ -239,11 +239,11 @@ def _encode_pixels(image: Any, share: int, is_file: bool = False) -> str:
             kind = "png"
             file = io.BytesIO()
             is_supported = image.mode in ("1", "L", "LA", "P", "RGB", "RGBA")
-            (image if is_supported else _to_rgb(image)).save(file, kind, compress_level=3)
+            (image if is_supported else to_rgb(image)).save(file, kind, compress_level=3)
             if not _fits(file.getvalue(), share):
                 kind = "jpeg"
                 file = io.BytesIO()
-                _to_rgb(image).save(file, kind, quality=90)
+                to_rgb(image).save(file, kind, quality=90)
             uri = _to_uri(kind, file.getvalue())
             check_image_limits(1, len(uri))
             while len(_cache) >= 1024 or sum(map(len, _cache.values())) + len(uri) > CACHE_BYTES:
@@ -252,7 +252,7 @@ def _encode_pixels(image: Any, share: int, is_file: bool = False) -> str:
         return _cache[key]
 
 
-def _to_rgb(image: Any) -> Any:
+def to_rgb(image: Any) -> Any:
     """Return `image` in RGB, with transparent parts on white, as vLLM shows them to a model."""
     from PIL import Image
 

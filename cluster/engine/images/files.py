@@ -6,7 +6,7 @@ import io
 from contextlib import suppress
 from typing import Any
 
-from cluster.data.images import MAX_PIXELS
+from cluster.data.images import MAX_PIXELS, to_rgb
 from cluster.errors import InvalidInput, TooLong
 
 FORMATS = ("PNG", "JPEG", "WEBP")
@@ -36,7 +36,7 @@ def read_size(file: bytes) -> tuple[int, int]:
 
 
 def decode(file: bytes) -> Any:
-    """Return the upright image. Raises InvalidInput."""
+    """Return the upright image in RGB, with its transparent parts on white. Raises InvalidInput."""
     from PIL import Image
 
     image = _open(file)
@@ -47,11 +47,15 @@ def decode(file: bytes) -> Any:
         raise
     except Exception as error:  # Pillow raises many types for a damaged file.
         raise _make_damage_error(error) from None
+    image = to_rgb(image)
     return image.transpose(Image.Transpose[turn]) if turn else image
 
 
-def draw_test_image(width: int = 280, height: int = 56) -> bytes:
-    """Return a PNG file that has no symmetry. A flat one has few tiles, and so is quick to read."""
+def draw_test_image(width: int = 283, height: int = 57) -> bytes:
+    """Return a PNG file that has no symmetry.
+
+    The default is flat, so it has few tiles and is quick to read. Every processor has to resize it.
+    """
     from PIL import Image, ImageDraw
 
     image = Image.linear_gradient("L").resize((width, height)).convert("RGB")

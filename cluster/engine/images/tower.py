@@ -27,6 +27,7 @@ from cluster.engine.images.files import decode
 from cluster.engine.images.processor import ImageProcessor
 from cluster.engine.packing import Batch, IntArray
 from cluster.engine.progress import heartbeat
+from cluster.engine.self_checks.trials import disable_cudnn_attention
 from cluster.errors import InvalidInput
 from cluster.types import Encoding, ImageFile
 
@@ -93,6 +94,7 @@ class Tower:
         chats = ChatImages([pixels[files] for files in by_chat], self.processor.token_id)
         return replace(batch, images=chats)
 
+    @disable_cudnn_attention()  # cuDNN builds a plan for each new size of image.
     @torch.inference_mode()
     def compute_features(self, file: bytes) -> Tensor:
         """Return the features [S, R, D] of one image. Raises InvalidInput."""
