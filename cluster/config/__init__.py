@@ -102,7 +102,7 @@ class EngineConfig(Stored):
     checkpoint."""
     bos: BosPolicy = "tokenizer"
     """How beginning-of-sequence (BOS) tokens are added to a chat. The value `tokenizer` follows the
-    model's published usage. `template` gives the same token
+    model's training if its files show it, and else its published usage. `template` gives the same
     ids as Transformers' `apply_chat_template`. `one` gives exactly one leading BOS, and `none`
     gives no leading BOS. `strip` deletes every BOS that the chat template writes (the tokenizer may
     still add its own), for models that were trained that way. `both` keeps the template's BOS and
@@ -176,6 +176,11 @@ class EngineConfig(Stored):
     image_processor: Mapping[Text, Any] = field(default_factory=dict, hash=False)
     """Settings that replace those of the checkpoint's image processor, such as
     `{max_pixels: 1003520}` for Qwen or `{do_image_splitting: false}` for SmolVLM."""
+    pad_token: Literal["auto", "tokenizer", "config"] = "auto"
+    """The pad token of the model's training. A `score` head reads the last other token. `tokenizer`
+    is the tokenizer's, or EOS if no file names one, as under TRL and ms-swift. `config` is
+    `pad_token_id` in config.json. `auto` refuses a model if the two give other rewards and its
+    files do not decide. An adapter whose trainer recorded the token keeps that one."""
 
 
 def find_conflicts(config: EngineConfig) -> Iterator[str]:

@@ -23,7 +23,7 @@ from cluster.engine.checkpoint import (
 )
 from cluster.engine.checkpoint.formats import VLLM_BATCHES, needs_vllm_to_batch
 from cluster.engine.device import resolve_device
-from cluster.engine.encoding.ambiguities import list_ambiguities
+from cluster.engine.encoding.ambiguities import require_trained_input
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.preview import preview_input
 from cluster.engine.footprint import estimate_footprint_gib, require_weights_fit
@@ -57,7 +57,7 @@ def model_checks(config: EngineConfig) -> Iterator[Check]:
         found = f"the engine scores this hybrid model one chat at a time; {VLLM_BATCHES}"
         yield Check("batching", "note", found)
     load_encoder = cache(partial(ChatEncoder.load, config))
-    check = run_check("tokenizer and template", lambda: _describe_encoding(load_encoder()))
+    check = run_check("tokenizer and template", lambda: _describe_encoding(load_encoder(), config))
     yield check
     if check.state == "ok" and not is_headless(config):
         yield from _check_input(load_encoder(), config)
@@ -88,13 +88,13 @@ def _check_input(
 ) -> Iterator[Check]:
     for title, text in preview_input(encoder, config, adapter).items():
         yield Check(prefix + title, "ok", text)
-    for ambiguity in list_ambiguities(encoder, config, adapter):
-        yield Check(f"{prefix}training format", "note", ambiguity)
 
 
 def _describe_adapter(adapter: EngineConfig, config: EngineConfig) -> str:
     require_compatible_adapter(adapter, config)
-    ChatEncoder.load(config).require_same_encoding(adapter, config)
+    encoder = ChatEncoder.load(config)
+    require_trained_input(encoder, config, adapter)
+    encoder.require_same_encoding(adapter, config)
     head = "a head of its own" if has_own_head(adapter) else "the base model's head"
     return f"compatible with the base model, and uses {head}"
 
@@ -124,7 +124,8 @@ def _describe_architecture(config: EngineConfig) -> str:
     )
 
 
-def _describe_encoding(encoder: ChatEncoder) -> str:
+def _describe_encoding(encoder: ChatEncoder, config: EngineConfig) -> str:
+    require_trained_input(encoder, config)
     encoding = encoder.encode(TEST_CHAT)
     return (
         f"a two-word test chat has {encoding.n_tokens} tokens, including {encoding.n_bos} BOS; "

@@ -40,7 +40,7 @@ from cluster.engine.checkpoint import (
 from cluster.engine.checkpoint.formats import has_delta_layers
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.device import check_device, configure_cublas, resolve_device
-from cluster.engine.encoding.ambiguities import warn_about_ambiguities
+from cluster.engine.encoding.ambiguities import require_trained_input
 from cluster.engine.encoding.encoder import ChatEncoder, PairEncoder
 from cluster.engine.encoding.trained_padding import TrainedPadding, resolve_trained_padding
 from cluster.engine.environment import set_variable
@@ -316,7 +316,7 @@ class Engine:
         download(config)
         configure_cublas(config)
         encoder = ChatEncoder.load(config)
-        warn_about_ambiguities(encoder, config)
+        require_trained_input(encoder, config)
         memory = plan_memory(config)
         progress.log.info("Loading %s. Memory estimate: %s.", config.model, memory)
         model: PackedRewardModel
@@ -450,8 +450,8 @@ class Engine:
         try:
             _, before = identify_adapter_scores(config, name, self.info.revision)
             model = self.model.with_adapter(adapter_config, config)
+            require_trained_input(self.encoder, config, adapter_config)
             self.encoder.require_same_encoding(adapter_config, config)
-            warn_about_ambiguities(self.encoder, config, adapter_config)
             if self._has_new_lm_head and get_token_rows(model) and has_own_head(adapter_config):
                 raise ModelRefused(
                     "it reads the LM head from the checkpoint, but `update_weights` has replaced "

@@ -33,7 +33,7 @@ from cluster.engine.checkpoint import resolve_bos_policy, resolve_input_format, 
 from cluster.engine.checkpoint.head_detection import resolve_custom_head
 from cluster.engine.checkpoint.model_files import download, pin
 from cluster.engine.device import resolve_device
-from cluster.engine.encoding.ambiguities import list_ambiguities
+from cluster.engine.encoding.ambiguities import require_trained_input
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.preview import preview_input
 from cluster.engine.environment import set_variable
@@ -159,8 +159,6 @@ class VerifyReport(Stored):
             published ways of tokenizing would change the rewards. For a known model, the last one
             compares its rewards with published scores.
         preview: Lines with the training framework, a rendered chat and the token of its reward.
-        warnings: What the model's files leave open about its training. The comparison cannot
-            decide these, because both sides read the files in the same way.
     """
 
     info: ModelInfo
@@ -172,7 +170,6 @@ class VerifyReport(Stored):
     quantized: QuantizationCost | None = None
     recipes: tuple[str, ...] = ()
     preview: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
 
     @property
     def ulp(self) -> float:
@@ -241,7 +238,6 @@ class VerifyReport(Stored):
     def findings(self) -> list[str]:
         """The lines of the printed report: differences, tokenization and the forward pass used."""
         lines = [self.summary, *self.recipes, *self.preview]
-        lines += [f"WARNING: {warning}" for warning in self.warnings]
         if self.float32 is not None:
             lines.append(f"in float32: {self.float32.summary}")
         if self.rounding is not None:
@@ -270,7 +266,8 @@ def verify(config: EngineConfig) -> VerifyReport:
 
     Args:
         config: The model and its settings. The settings `head_dtype`, `truncate` and `adapters` are
-            ignored, and so are `bos: one` and `bos: none`. Verify each adapter as a separate model.
+            ignored, and `bos: one` and `bos: none` are checked as `template`. Verify each adapter
+            as a separate model.
 
     Returns:
         The report. Check its `passed` property.
@@ -279,11 +276,9 @@ def verify(config: EngineConfig) -> VerifyReport:
         ModelRefused: The model cannot be loaded.
         ConfigError: A setting is invalid.
     """
-    bos = "tokenizer" if config.bos in ("one", "none") else config.bos
-    config = replace(config, bos=bos, head_dtype="model", truncate="error", adapters={})
+    config = replace(config, head_dtype="model", truncate="error", adapters={})
     config = replace(config, answer_only=False)  # The reference gets whole chats.
     config = resolve_load_dtype(pin(config))
-    # Training may have recorded one of these policies in config.json.
     if resolve_bos_policy(config) in ("one", "none"):
         config = replace(config, bos="template")
     require_loadable(config)
@@ -334,6 +329,7 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
 def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
     """Score the test chats with plain Transformers, then with the engine, and report on both."""
     encoder = ChatEncoder.load(config)
+    require_trained_input(encoder, config)
     with_image = [("image", build_test_chat())] if config.images else []
     head = resolve_custom_head(config)
     chats = [(name, _mark_steps(chat, head)) for name, chat in (*CHATS, *with_image)]
@@ -344,8 +340,7 @@ def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
         for (name, chat), result in zip(chats, expected, strict=True)
         if isinstance(result, PipelineReward)
     ]
-    with _hide_warnings(list_ambiguities.__module__):  # The report has them.
-        scorer = OfflineScorer.load(config)
+    scorer = OfflineScorer.load(config)
     with _hide_encoder_warnings():
         encodings = scorer.encode([chat for _, chat, _ in pairs])
     if other_recipes and (sentence := compare_with_published(config, scorer)):
@@ -364,10 +359,7 @@ def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
     # A decoder's activation is computed in float64, so it is not bitwise equal to torch's.
     bound = get_bound_ulp(scorer.info) or (0.0 if config.activation == "none" else 4.0)
     preview = tuple(f"{title}: {text}" for title, text in preview_input(encoder, config).items())
-    warnings = tuple(list_ambiguities(encoder, config))
-    return VerifyReport(
-        scorer.info, rows, skipped, bound, recipes=recipes, preview=preview, warnings=warnings
-    )
+    return VerifyReport(scorer.info, rows, skipped, bound, recipes=recipes, preview=preview)
 
 
 def _run_reference(

@@ -20,6 +20,7 @@ from cluster.config import EngineConfig
 from cluster.engine.checkpoint import load_config, resolve_input_format
 from cluster.engine.checkpoint.adapter_embeddings import find_saved_embeddings
 from cluster.engine.checkpoint.formats import request_dequantization
+from cluster.engine.checkpoint.frameworks import list_unsaved_tokens
 from cluster.engine.checkpoint.head_detection import is_token_classifier, resolve_custom_head
 from cluster.engine.checkpoint.model_files import (
     find_base_model,
@@ -114,6 +115,8 @@ class TransformersReference:
             resolve_model_folder(select_tokenizer_source(config)),
             trust_remote_code=config.trust_remote_code,
         )
+        if tokens := list_unsaved_tokens(config):
+            tokenizer.add_tokens(tokens, special_tokens=True)
         self._pad_id = self._format.select_pad_id(tokenizer.pad_token_id, tokenizer.eos_token_id)
         if self._pad_id is None:
             self._pad_id = getattr(self._model_config.get_text_config(), "pad_token_id", None)
@@ -298,10 +301,11 @@ class TransformersReference:
         self, chat: Chat | ChatWithTools, tokenize: bool, prompt_only: bool = False
     ) -> Any:
         chat = _to_chat_with_tools(chat)
+        messages = chat.messages[:-1] if prompt_only else chat.messages
+        if self._format.system and chat.messages[0]["role"] != "system":
+            messages = [{"role": "system", "content": self._format.system}, *messages]
         return self._tokenizer.apply_chat_template(
-            to_template_roles(
-                self._tokenizer, chat.messages[:-1] if prompt_only else chat.messages
-            ),
+            to_template_roles(self._tokenizer, messages),
             tools=list(chat.tools) or None,
             tokenize=tokenize,
             return_dict=False,

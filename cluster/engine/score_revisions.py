@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from cluster.config import EngineConfig
 from cluster.engine.checkpoint import build_adapter_configs, compute_revision, identify_adapter
+from cluster.engine.checkpoint.model_files import find_base_model
 from cluster.engine.encoding.trained_padding import resolve_trained_padding
 from cluster.errors import ModelRefused
 from cluster.types import OWN_PAD_TAG
@@ -29,6 +30,6 @@ def _tag(revision: str, config: EngineConfig, adapter: EngineConfig | None = Non
         padding = resolve_trained_padding(config, adapter)
     except ModelRefused:  # Loading reports what is wrong with the files.
         return revision
-    if padding and padding.moves_reward:
+    if padding and padding.moves_reward and find_base_model(adapter or config):
         return revision.replace("+", f"{OWN_PAD_TAG}+", 1)
     return revision

@@ -14,7 +14,7 @@ import pytest
 import ray
 from click.testing import CliRunner
 from support.scoring import unrelated
-from support.seeing import VALUE_HEAD, save_seeing_model
+from support.seeing import VALUE_HEAD, save_seeing_model, separate_value_head
 
 from cluster import Score
 from cluster.cli import main
@@ -124,7 +124,7 @@ def test_each_published_shape_is_packed(bench, tmp_path, shape):
 
 @pytest.mark.slow
 def test_the_image_benchmark_compares_equal_verdicts(bench, tmp_path):
-    model = save_seeing_model(tmp_path / "model", "idefics3")
+    model = separate_value_head(save_seeing_model(tmp_path / "model", "idefics3"))
     (model / VALUE_HEAD).unlink()
     assert "engine / Transformers" in bench(f"images --model={model} --device=cpu --rounds=1")
 

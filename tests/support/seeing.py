@@ -10,6 +10,7 @@ import torch
 import transformers
 from PIL import Image, ImageDraw, ImageOps
 from safetensors.torch import load_file, save_file
+from support.checkpoints import edit_weights
 from support.public_templates import sources
 from tokenizers import AddedToken
 
@@ -66,7 +67,7 @@ def _to_part(value):
 
 
 def save_seeing_model(folder, family, template=None, is_classifier=False):
-    """Save a model with a value head beside it, as Skywork-VL-Reward has, or as a classifier."""
+    """Save a language model with a value head, or a classifier."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(locate("tiny"))
     is_smolvlm = family == "idefics3"
     names = [*_SMOLVLM_TOKENS, *_TILES] if is_smolvlm else [*_QWEN_IDS.values()]
@@ -78,6 +79,7 @@ def save_seeing_model(folder, family, template=None, is_classifier=False):
     build = _build_smolvlm if is_smolvlm else _build_qwen
     config = build(Path(folder), family, tokenizer)
 
+    tensors = {}
     with torch.random.fork_rng():
         torch.manual_seed(0)
         if is_classifier:
@@ -88,9 +90,22 @@ def save_seeing_model(folder, family, template=None, is_classifier=False):
             model = transformers.AutoModelForImageTextToText.from_config(config)
             head = {"weight": torch.randn(1, WIDTH) / 8, "bias": torch.randn(1)}
             tensors = {f"v_head.summary.{name}": each.bfloat16() for name, each in head.items()}
-            save_file(tensors, Path(folder, VALUE_HEAD))
     model.bfloat16().save_pretrained(folder)
+    edit_weights(Path(folder), lambda weights: weights.update(tensors))
     return folder
+
+
+def separate_value_head(folder):
+    """Move the value head to a file of its own, as LLaMA-Factory saves it."""
+    head = _read_value_head(folder)
+    save_file(head, folder / VALUE_HEAD)
+    edit_weights(folder, lambda weights: [weights.pop(name) for name in head])
+    return folder
+
+
+def _read_value_head(folder):
+    files = map(load_file, Path(folder).glob("*.safetensors"))
+    return {name: each for file in files for name, each in file.items() if "v_head" in name}
 
 
 def _describe_text(tokenizer):
@@ -156,12 +171,11 @@ class PlainModel:
 
     def __init__(self, folder, adapter=None, **settings):
         config = transformers.AutoConfig.from_pretrained(folder)
-        has_value_head = Path(folder, VALUE_HEAD).exists()
-        auto = "ImageTextToText" if has_value_head else "SequenceClassification"
+        self.head = _read_value_head(folder)
+        auto = "ImageTextToText" if self.head else "SequenceClassification"
         self.model = getattr(transformers, f"AutoModelFor{auto}").from_pretrained(
             folder, dtype=torch.float32, attn_implementation="eager"
         )
-        self.head = load_file(Path(folder, VALUE_HEAD)) if has_value_head else None
         if adapter:
             self.model.load_adapter(str(adapter))
         self.processor = load_processor(folder, config.model_type, **settings)
@@ -177,7 +191,7 @@ class PlainModel:
         body = self.model.model
         body.rope_deltas = None
         hidden = body(**self.encode(chat), use_cache=False).last_hidden_state[0, -1]
-        if self.head is None:
+        if not self.head:
             return self.model.score(hidden).item()
         weight, bias = (self.head[f"v_head.summary.{name}"].float() for name in ("weight", "bias"))
         return (weight[0] @ hidden + bias).item()

@@ -1,12 +1,10 @@
 """Comparison with a trainer's own rewards, and adapters that look as a trainer saves them."""
 
-import json
 import math
-import re
 
 import pytest
 import torch
-from support.checkpoints import edit_config, save_adapter
+from support.checkpoints import save_adapter
 from transformers import AutoTokenizer
 
 from cluster import EngineConfig
@@ -22,16 +20,6 @@ def as_trained(rewards):
     _, exponent = math.frexp(max(map(abs, rewards)))
     tolerance = math.ldexp(NOISE_ULP["float32"], exponent - SIGNIFICANT_BITS["float32"])
     return pytest.approx(rewards, abs=tolerance)
-
-
-def follow_advice(warning, key, folder):
-    """Copy the setting `key` from a warning into the config.json of `folder`."""
-    value = re.search(rf'"{key}": (\S+)', warning)[1]
-    edit_config(folder, **{key: json.loads(value)})
-
-
-def list_warnings(caplog):
-    return [each.getMessage() for each in caplog.records if each.name.endswith(".ambiguities")]
 
 
 def make_card_of_trl(trainer_tag, version):

@@ -19,6 +19,7 @@ from cluster.engine.checkpoint.model_files import (
     read_config_json,
     read_json_file,
     resolve_snapshot,
+    select_tokenizer_source,
 )
 from cluster.errors import ModelRefused
 
@@ -29,7 +30,7 @@ _MODEL_CARD = "README.md"
 _TRAINER_TAG = re.compile(r"^\s*- (trl|generated_from_trainer)$", re.MULTILINE)
 _REWARD_TRAINER_TAG = re.compile(r"^\s*- reward-trainer$", re.MULTILINE)
 _TRL_VERSION = re.compile(r"^- TRL: (\d+)\.(\d+)", re.MULTILINE)
-_TRL_SETS_PAD_TOKEN = (0, 24)
+_RECENT_TRL = (0, 24)
 _REWARD_CONFIG_FIELDS = (b"center_rewards_coefficient", b"chat_template_path")
 """`RewardConfig` has both since that version. torch.save does not compress their names."""
 
@@ -41,12 +42,13 @@ class Framework(StrEnum):
     SWIFT = "ms-swift"
     TOKEN_CLASSIFIER = "verl or LLaMA-Factory's v1 trainer"
     LLAMA_FACTORY = "LLaMA-Factory"
+    TRL = "TRL 0.24 or later"
     OPENRLHF = "OpenRLHF"
 
 
 def detect_framework(config: EngineConfig) -> Framework | None:
     """Return the framework that saved `config.model`, or None for any other."""
-    if _is_saved_by_train(config):  # It inherits the files of its starting model.
+    if read_train_manifest(config):  # It inherits the files of its starting model.
         return Framework.TRAIN
     if read_swift_arguments(config):
         return Framework.SWIFT
@@ -54,6 +56,8 @@ def detect_framework(config: EngineConfig) -> Framework | None:
         return Framework.TOKEN_CLASSIFIER
     if _has_llama_factory_head(config):
         return Framework.LLAMA_FACTORY
+    if _is_saved_by_recent_trl(config):  # It keeps OpenRLHF's keys if it trains such a model.
+        return Framework.TRL
     if OPENRLHF_KEYS & read_config_json(config).keys():
         return Framework.OPENRLHF
     return None
@@ -66,6 +70,20 @@ def read_swift_arguments(config: EngineConfig) -> dict[str, Any]:
     return arguments if trains_head and "template_backend" in arguments else {}
 
 
+def list_unsaved_tokens(config: EngineConfig) -> list[str]:
+    """Return the special tokens that ms-swift added for an adapter, which has no tokenizer."""
+    if select_tokenizer_source(config) is config:
+        return []
+    return list(read_swift_arguments(config).get("new_special_tokens") or ())
+
+
+def read_train_manifest(config: EngineConfig) -> dict[str, Any]:
+    """Return the manifest of the `train` run whose result or checkpoint the model is, or {}."""
+    names = (_RUN_MANIFEST, f"../../../{_RUN_MANIFEST}")
+    manifests = (_read_trainer_file(config, name) for name in names)
+    return next((each for each in manifests if {"start", "pairs"} <= each.keys()), {})
+
+
 def is_saved_by_trainer(config: EngineConfig) -> bool:
     """Return whether the files show TRL or Transformers' `Trainer`, on which TRL builds."""
     if any(_has_file(config, name) for name in _TRAINER_FILES):
@@ -75,8 +93,8 @@ def is_saved_by_trainer(config: EngineConfig) -> bool:
     return _TRAINER_TAG.search(metadata) is not None
 
 
-def has_trl_set_pad_token(config: EngineConfig) -> bool:
-    """Return whether the files show a TRL that gives the model its tokenizer's pad token.
+def _is_saved_by_recent_trl(config: EngineConfig) -> bool:
+    """Return whether the files show a TRL that uses the template's ids and the tokenizer's padding.
 
     Earlier versions and a plain `Trainer` do not always do so, and their files do not show it.
     """
@@ -87,7 +105,7 @@ def has_trl_set_pad_token(config: EngineConfig) -> bool:
     version = _TRL_VERSION.search(card)
     if version is None or not _REWARD_TRAINER_TAG.search(card):
         return False
-    return tuple(map(int, version.groups())) >= _TRL_SETS_PAD_TOKEN
+    return tuple(map(int, version.groups())) >= _RECENT_TRL
 
 
 def _read_model_card(config: EngineConfig) -> str:
@@ -121,12 +139,6 @@ def _has_file(config: EngineConfig, name: str) -> bool:
 def _has_llama_factory_head(config: EngineConfig) -> bool:
     path = None if is_plain_classifier(config) else find_value_head_file(config)
     return path is not None and path.stem == "value_head"
-
-
-def _is_saved_by_train(config: EngineConfig) -> bool:
-    """Return whether the model is the result or a checkpoint of `reward-cluster train`."""
-    manifests = (_RUN_MANIFEST, f"../../../{_RUN_MANIFEST}")
-    return any({"start", "pairs"} <= _read_trainer_file(config, name).keys() for name in manifests)
 
 
 def _read_trainer_file(config: EngineConfig, name: str) -> dict[str, Any]:

@@ -7,18 +7,20 @@ override what is recognized.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, get_args
 
 from cluster.config import EngineConfig
+from cluster.engine.checkpoint.checkpoint import load_config
 from cluster.engine.checkpoint.frameworks import (
     Framework,
     detect_framework,
-    has_trl_set_pad_token,
     read_swift_arguments,
+    read_train_manifest,
 )
 from cluster.engine.checkpoint.head_detection import (
     has_own_head,
+    is_headless,
     is_token_classifier,
     resolve_custom_head,
 )
@@ -64,12 +66,14 @@ class InputFormat:
             Transformers' sequence classifiers. Otherwise it is read at the chat's last token, even
             if that token is also the pad token.
         pad_source: Where that pad token is found. Adapters that differ only in it can share a base.
+        system: The system message of chats that have none, or "".
     """
 
     bos: BosPolicy = "tokenizer"
     ending: Ending = "template"
     skips_padding: bool = True
     pad_source: PadSource = field(default="config", compare=False)
+    system: str = ""
 
     def select_pad_id(self, pad_id: int | None, eos_id: int | None) -> int | None:
         """Return which of a tokenizer's ids the training padded with, or None if it is unknown."""
@@ -105,9 +109,10 @@ def resolve_input_format(config: EngineConfig, adapter: EngineConfig | None = No
     if head and (head.at or head.closing or head.steps or head.lines):
         ending = "template"  # The head's description says where it is read.
     skips_padding = detected.skips_padding and ending != "eos"
-    if skips_padding and head is None and find_base_model(trained):
-        return InputFormat(bos, ending, pad_source=_find_pad_source(trained))
-    return InputFormat(bos, ending, skips_padding)
+    input_format = replace(detected, bos=bos, ending=ending, skips_padding=skips_padding)
+    if skips_padding and head is None:
+        return replace(input_format, pad_source=_find_pad_source(trained))
+    return input_format
 
 
 def resolve_bos_policy(config: EngineConfig) -> BosPolicy:
@@ -126,25 +131,39 @@ def _detect(config: EngineConfig, head: Head | None) -> InputFormat:
     framework = detect_framework(config)
     if framework is Framework.TRAIN:
         # It inherits the files of its starting model. Any other format is in its config.json.
-        return InputFormat(
-            "template" if head and head.bos == "both" else "tokenizer", "template", skips_padding
-        )
+        return InputFormat(_find_train_bos(config, head), "template", skips_padding)
     if framework is Framework.SWIFT:
-        ending = _find_swift_ending(read_swift_arguments(config))
-        return InputFormat("tokenizer", ending, skips_padding)
-    if framework in (Framework.TOKEN_CLASSIFIER, Framework.LLAMA_FACTORY):
+        arguments = read_swift_arguments(config)
+        system = arguments.get("system") or ""
+        return InputFormat("tokenizer", _find_swift_ending(arguments), skips_padding, system=system)
+    if framework in (Framework.TOKEN_CLASSIFIER, Framework.LLAMA_FACTORY, Framework.TRL):
         return InputFormat("template", "template", skips_padding)
     if framework is Framework.OPENRLHF:
         return InputFormat("template", "eos", skips_padding)
     return InputFormat(skips_padding=skips_padding)
 
 
-def _find_pad_source(adapter: EngineConfig) -> PadSource:
-    """Return where the trainer of an adapter with a plain `score` head took its pad token from."""
-    if detect_framework(adapter) is Framework.SWIFT:
+def _find_train_bos(config: EngineConfig, head: Head | None) -> BosPolicy:
+    """Return the BOS policy of a model from `train` whose config.json records none."""
+    if head and head.bos != "tokenizer":
+        return "template"
+    manifest = read_train_manifest(config)
+    # Runs from before there were scoring versions deleted the template's BOS tokens.
+    is_legacy = "scoring_version" not in manifest or manifest.get("legacy")
+    return "strip" if is_legacy and manifest.get("bos") == "tokenizer" else "tokenizer"
+
+
+def _find_pad_source(trained: EngineConfig) -> PadSource:
+    """Return where the trainer of a plain `score` head took its pad token from."""
+    framework = detect_framework(trained) if find_base_model(trained) else None
+    if framework is Framework.SWIFT:
         return "tokenizer-or-eos"
-    has_tokenizer = select_tokenizer_source(adapter) is adapter
-    return "tokenizer" if has_tokenizer and has_trl_set_pad_token(adapter) else "config"
+    if framework is Framework.TRL and select_tokenizer_source(trained) is trained:
+        return "tokenizer"
+    if trained.pad_token != "tokenizer" or is_encoder(trained) or is_headless(trained):
+        return "config"
+    saved = getattr(load_config(trained).get_text_config(), "pad_token_id", None)
+    return "tokenizer-or-eos" if saved is None else "tokenizer"
 
 
 def _find_swift_ending(arguments: dict[str, Any]) -> Ending:

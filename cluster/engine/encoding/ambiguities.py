@@ -1,10 +1,6 @@
-"""Warnings about what a checkpoint's files leave open about its training. No reward changes."""
+"""Refusal of a model whose files and settings leave open what it read in training."""
 
 from __future__ import annotations
-
-import json
-import logging
-from collections.abc import Iterator
 
 from cluster.config import EngineConfig
 from cluster.engine.checkpoint import load_config
@@ -12,6 +8,7 @@ from cluster.engine.checkpoint.frameworks import (
     Framework,
     detect_framework,
     is_saved_by_trainer,
+    list_unsaved_tokens,
     read_swift_arguments,
 )
 from cluster.engine.checkpoint.head_detection import has_own_head, is_headless, resolve_custom_head
@@ -30,48 +27,101 @@ from cluster.engine.checkpoint.model_files import (
 )
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.trained_padding import read_chat_end
+from cluster.engine.images.processor import ImageProcessor
+from cluster.engine.images.trained_size import require_known_size
+from cluster.errors import ModelRefused
 
-log = logging.getLogger(__name__)
+_LLAMA_DATE = "Today Date:"
+"""Part of the system message that the templates of Llama 3.1 to 3.3 write in every chat."""
+_SERVE_ALONE = "serve it in a separate service, as its engine.model"
 
 
-def warn_about_ambiguities(
+def require_trained_input(
     encoder: ChatEncoder, config: EngineConfig, adapter: EngineConfig | None = None
 ) -> None:
-    """Log each result of `list_ambiguities`."""
-    for ambiguity in list_ambiguities(encoder, config, adapter):
-        log.warning("The rewards may differ from those of training. %s", ambiguity)
+    """Raise ModelRefused if the input of `config.model`, or of `adapter`, could be unlike training.
 
-
-def list_ambiguities(
-    encoder: ChatEncoder, config: EngineConfig, adapter: EngineConfig | None = None
-) -> list[str]:
-    """Describe how the input of `config.model`, or of its `adapter`, may differ from training."""
+    Args:
+        encoder: The encoder of `config.model`, which also encodes the chats of its adapters.
+    """
     has_head = has_own_head(adapter) if adapter else not is_headless(config)
     if is_encoder(config) or not has_head:
-        return []
+        return
+    if encoder.images and not encoder.images.processor.is_tiled:
+        require_known_size(adapter or config, encoder.images.processor.token_side)
+    if adapter:
+        _check_shared_encoder(encoder, config, adapter)
     trained = find_head_owner(config, adapter)
     framework = detect_framework(trained)
-    if framework is Framework.TRAIN:
-        return []
-    found = list(_check_swift_arguments(encoder, trained))
+    # A published model follows its own files, as its users' code does.
+    is_published = resolve_snapshot(trained) is not None and find_base_model(trained) is None
+    if is_published or framework is Framework.TRAIN:
+        return
+    _check_template(encoder, config, trained)
     is_plain = resolve_custom_head(adapter or config) is None
     if is_plain and resolve_input_format(config, adapter).skips_padding:
-        found += _check_padding(encoder, config, adapter)
+        _check_padding(encoder, config, adapter)
         if framework is None:
-            found += _check_bos(encoder, config, trained)
-    return found
+            _check_bos(encoder, config, trained)
+
+
+def _check_shared_encoder(
+    encoder: ChatEncoder, config: EngineConfig, adapter: EngineConfig
+) -> None:
+    """Refuse an adapter whose trainer changed the input in a way that its base's encoder lacks."""
+    own = resolve_input_format(config, adapter)
+    shared = resolve_input_format(config)
+    if own.bos == "template" and shared.bos == "tokenizer" and encoder.n_added_bos:
+        raise ModelRefused(
+            f"{adapter.model!r} was trained with the BOS tokens of the chat template, so it "
+            "encodes chats differently from its base model; use --bos template (engine.bos in a "
+            f"service), which also applies to the base and its other adapters, or {_SERVE_ALONE}"
+        )
+    if own.system != shared.system:
+        raise ModelRefused(
+            f"{adapter.model!r} was trained with another default system message than its base "
+            f"model (`system` in ms-swift's args.json); {_SERVE_ALONE}"
+        )
+    if list_unsaved_tokens(adapter):
+        raise ModelRefused(
+            f"{adapter.model!r} was trained with new_special_tokens, which its base model lacks; "
+            f"{_SERVE_ALONE}"
+        )
+    if encoder.images and not encoder.images.processor.is_tiled:
+        size = ImageProcessor(adapter).backend.size
+        if size != encoder.images.processor.backend.size:
+            raise ModelRefused(
+                f"{adapter.model!r} was trained on images of another size than its base model "
+                f"reads; set `engine.image_processor: {{min_pixels: {size.shortest_edge}, "
+                f"max_pixels: {size.longest_edge}}}`, which also applies to the base and its other "
+                f"adapters, or {_SERVE_ALONE}"
+            )
+
+
+def _check_template(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig) -> None:
+    """Refuse Llama's dated template if the trainer used a template of its own without a date."""
+    arguments = read_swift_arguments(trained)
+    template = arguments.get("template_backend"), arguments.get("template")
+    framework = detect_framework(trained)
+    is_undated = framework is Framework.LLAMA_FACTORY or template == ("swift", "llama3")
+    if is_undated and not config.chat_template and _LLAMA_DATE in encoder.render_sample():
+        raise ModelRefused(
+            f"the chat template of {trained.model!r} writes a dated system message, which "
+            f"{framework}'s own template llama3 does not; pass the training format as "
+            "--chat-template (engine.chat_template in a service). TRL ships Llama 3's as "
+            "trl/chat_templates/llama3.jinja"
+        )
 
 
 def _check_padding(
     encoder: ChatEncoder, config: EngineConfig, adapter: EngineConfig | None
-) -> Iterator[str]:
+) -> None:
     full_model = find_base_model(config) or config
-    input_format = resolve_input_format(config, adapter)
-    if ENDING_KEY in read_config_json(full_model):
+    if config.pad_token != "auto" or ENDING_KEY in read_config_json(full_model):
         return
     has_other_tokenizer = adapter and select_tokenizer_source(adapter) is adapter
     end = read_chat_end(config, adapter) if has_other_tokenizer else encoder.chat_end
-    if input_format.select_pad_id(end.pad_id, end.eos_id) is not None:
+    if resolve_input_format(config, adapter).select_pad_id(end.pad_id, end.eos_id) is not None:
         return
     used = getattr(load_config(config).get_text_config(), "pad_token_id", None)
     likely = next((id_ for id_ in (end.pad_id, used, end.eos_id) if id_ is not None), None)
@@ -81,51 +131,31 @@ def _check_padding(
     if used is not None and trained == full_model and is_saved_by_trainer(trained):
         return  # The trainer has saved the config that it used.
     last, pad = encoder.decode_tokens([end.ids[-1], likely])
-    now, other = ("before", "at") if end.count_skipped(used) else ("at", "before")
+    by_config, by_tokenizer = ("before", "at") if end.count_skipped(used) else ("at", "before")
     message = (
-        f"The files of {trained.model!r} do not show at which token it was trained. Its reward is "
-        f"read {now} a chat's final {last}. If the model's pad token in training was {pad}, as "
-        f"under TRL and ms-swift, it must be read {other} that token: set "
-        f'"pad_token_id": {likely} in the config.json of {full_model.model!r}. If the present '
-        f'reading is right, set "{ENDING_KEY}": "{input_format.ending}" there.'
+        f"the files of {trained.model!r} do not show at which token it was trained; set "
+        f"--pad-token (engine.pad_token in a service). Use `tokenizer` if the model's pad token in "
+        f"training was {pad}, as under TRL and ms-swift: the reward is then read {by_tokenizer} a "
+        f"chat's final {last}. Use `config` to read it {by_config} that token, as Transformers "
+        "does with this config.json"
     )
-    if adapter:
-        message += " That file also applies to the base model and its other adapters."
     snapshot = resolve_snapshot(trained)
-    if snapshot and snapshot.problem and trained != full_model:
-        message += " The cache may lack its trainer's files, so first load it once with Hub access."
-    yield message
+    if snapshot and snapshot.problem:
+        message += ". The cache may lack its trainer's files, so first load it once with Hub access"
+    raise ModelRefused(message)
 
 
-def _check_bos(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig) -> Iterator[str]:
+def _check_bos(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig) -> None:
     full_model = find_base_model(config) or config
     is_chosen = config.bos != "tokenizer" or BOS_KEY in read_config_json(full_model)
     n_added = encoder.n_added_bos
     may_be_fsfairx = n_added < 0 and trained == full_model
     if is_chosen or not n_added or may_be_fsfairx or not is_saved_by_trainer(trained):
         return
-    change = "get one that its template lacks" if n_added > 0 else "lose that of its template"
-    yield (
-        f"The files of {trained.model!r} do not show whether it was trained with a BOS token. "
-        f"Chats {change}. If TRL trained it on messages, use --bos template (engine.bos in a "
-        f'service). If the present reading is right, set "{BOS_KEY}": "tokenizer" in the '
-        f"config.json of {full_model.model!r}."
+    by_template, by_tokenizer = ("without", "with") if n_added > 0 else ("with", "without")
+    raise ModelRefused(
+        f"the files of {trained.model!r} do not show whether it was trained with a BOS token; set "
+        "--bos (engine.bos in a service). Use `template` if it was trained on the ids of "
+        f"apply_chat_template, {by_template} a BOS. Use `strip` if the tokenizer was called on the "
+        f"rendered text, {by_tokenizer} one"
     )
-
-
-def _check_swift_arguments(encoder: ChatEncoder, trained: EngineConfig) -> Iterator[str]:
-    arguments = read_swift_arguments(trained)
-    system = arguments.get("system")
-    if isinstance(system, str) and system.strip() not in encoder.render_sample():
-        message = json.dumps({"role": "system", "content": system}, ensure_ascii=False)
-        yield (
-            f"ms-swift trained {trained.model!r} with a default system message, which is not added "
-            f"here. To score as in training, begin each chat with {message}. If your chats have "
-            'their system message already, set "system": null in its args.json.'
-        )
-    if arguments.get("new_special_tokens") and select_tokenizer_source(trained) is not trained:
-        yield (
-            f"ms-swift trained {trained.model!r} with new_special_tokens, but saved no tokenizer, "
-            "so they are read as ordinary text. If your template or templated texts have them, "
-            "serve the result of `swift export --adapters FOLDER --merge_lora true`."
-        )

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from cluster.config import EngineConfig
+from cluster.engine.checkpoint.frameworks import list_unsaved_tokens
 from cluster.engine.checkpoint.head_detection import resolve_custom_head
 from cluster.engine.checkpoint.model_files import (
     find_base_model,
@@ -119,6 +120,8 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
         raise ModelRefused(f"cannot load the tokenizer of {config.model!r}: {error}") from error
     if not has_tokenizer_file(source) and _is_placeholder(tokenizer):
         raise _make_missing_files_error(source.model)
+    if tokens := list_unsaved_tokens(config):
+        tokenizer.add_tokens(tokens, special_tokens=True)
     if config.chat_template:
         tokenizer.chat_template = read_chat_template(config.chat_template)
     return tokenizer

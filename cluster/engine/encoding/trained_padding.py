@@ -1,8 +1,8 @@
-"""The pad token of an adapter's training, where it differs from that of its base model.
+"""The pad token of a model's training, where it differs from that in config.json.
 
 A `score` head reads the last token that is not the pad token. Trainers set that token in the
-model's config, which PEFT does not save. If it also ends a chat, as Llama 3's EOS does, the adapter
-and its base read the same chat at different tokens.
+model's config, which PEFT neither saves nor merges. If it also ends a chat, as Llama 3's EOS does,
+the adapter and its base read the same chat at different tokens.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import numpy as np
 
 from cluster.config import EngineConfig
 from cluster.engine.checkpoint import load_config
+from cluster.engine.checkpoint.head_detection import has_own_head
 from cluster.engine.checkpoint.input_format import InputFormat, resolve_input_format
 from cluster.engine.checkpoint.model_files import (
     read_chat_template,
@@ -99,14 +100,19 @@ def resolve_trained_padding(
 ) -> TrainedPadding | None:
     """Return the padding of `config.model`, or of `adapter` on top of it.
 
-    The result is None unless the files show another pad token than the one in config.json.
+    The result is None unless the pad token differs from that in config.json, or for `adapter`,
+    from that with which its base is read.
     """
     input_format = resolve_input_format(config, adapter)
-    if input_format.pad_source == "config":
+    if input_format.pad_source == "config" or (adapter and not has_own_head(adapter)):
         return None
     end = read_chat_end(config, adapter)
     pad_id = input_format.select_pad_id(end.pad_id, end.eos_id)
     base_pad_id = getattr(load_config(config).get_text_config(), "pad_token_id", None)
+    if pad_id is None:
+        pad_id = base_pad_id
+    if adapter and (base_padding := resolve_trained_padding(config)):
+        base_pad_id = base_padding.pad_id
     if pad_id is None or pad_id == base_pad_id:
         return None
     return TrainedPadding(pad_id, base_pad_id, end)

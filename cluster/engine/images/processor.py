@@ -21,6 +21,7 @@ from cluster.engine.checkpoint.model_files import (
     resolve_model_folder,
 )
 from cluster.engine.images.files import decode, draw_test_image
+from cluster.engine.images.trained_size import read_trained_limits
 from cluster.errors import InvalidInput, ModelRefused, install_hint
 
 _IMAGE_CONFIG = "preprocessor_config.json"
@@ -48,7 +49,7 @@ class Layout(NamedTuple):
 
 
 class ImageProcessor:
-    """The image processor of `config.model`, with the settings of `config.image_processor`.
+    """The image processor of `config.model`, with the limits of its training and the user's.
 
     Attributes:
         token_id: The id of the template's placeholder, and of each token that stands for pixels.
@@ -64,7 +65,7 @@ class ImageProcessor:
         _require_support(config, self._model_config)
         self.token_id: int = self._model_config.image_token_id
         self.is_tiled: bool = self._model_config.model_type == "idefics3"
-        self.backend = _load_backend(config, self.is_tiled)
+        self.backend = _load_backend(config, self._model_config, self.is_tiled)
 
     def describe(self) -> str:
         """Return a text that differs between processors with different settings."""
@@ -143,7 +144,7 @@ def _require_support(config: EngineConfig, model_config: Any) -> None:
         raise ModelRefused(f"`images` needs Pillow; run: {install_hint('data')}")
 
 
-def _load_backend(config: EngineConfig, is_tiled: bool) -> Any:
+def _load_backend(config: EngineConfig, model_config: Any, is_tiled: bool) -> Any:
     import transformers
 
     source = config if has_own_processor(config) else find_base_model(config)
@@ -167,7 +168,11 @@ def _load_backend(config: EngineConfig, is_tiled: bool) -> Any:
         )
     try:
         saved, _ = kind.get_image_processor_dict(resolve_model_folder(source))
-        backend = kind.from_dict(_override(saved, config))
+        if not is_tiled:
+            vision = model_config.vision_config
+            saved |= read_trained_limits(config, vision.patch_size * vision.spatial_merge_size)
+        # A trainer that scales images itself may save `do_resize: false`.
+        backend = kind.from_dict(_override(saved, config) | {"do_resize": True})
         backend(images=[[decode(draw_test_image())]])
     except Exception as error:  # Arbitrary settings can raise any exception.
         raise ModelRefused(

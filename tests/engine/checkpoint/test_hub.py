@@ -19,6 +19,7 @@ from support.hub_server import hub_app
 from support.permissions import UNPRIVILEGED_PYTHON
 from support.serve_command import run
 from support.trained import add_sign_of_trl, save_eos_adapter
+from transformers import AutoTokenizer, pipeline
 
 from cluster import EngineConfig, OfflineScorer
 from cluster.doctor import model_checks
@@ -106,6 +107,27 @@ def test_an_adapters_trainer_is_recognized_as_in_a_folder(hub, tmp_path, smalles
     assert count_tokens(hub.name) == without_eos
     [cached] = tmp_path.glob(f"cache/*/snapshots/{FIRST}")
     assert count_tokens(cached) == without_eos
+
+
+@pytest.mark.parametrize("flag", ["--pad-token", "--bos"])
+def test_a_published_full_model_follows_its_own_files(hub, tmp_path, smallest_checkpoint, flag):
+    folder = shutil.copytree(smallest_checkpoint, tmp_path / "model")
+    if flag == "--bos":
+        template = folder / "chat_template.jinja"
+        template.write_text(template.read_text().replace("bos_token", "''"))
+        (folder / "training_args.bin").touch()
+    else:
+        edit_config(folder, "tokenizer_config.json", pad_token="<|eot_id|>")
+    hub.commits[FIRST] = folder
+    text = AutoTokenizer.from_pretrained(folder).apply_chat_template(CHATS[0], tokenize=False)
+    classify = pipeline("text-classification", str(folder), dtype="float32", device="cpu")
+    [expected] = classify(text, function_to_apply="none", add_special_tokens=flag == "--bos")
+
+    with pytest.raises(ModelRefused, match=flag):
+        OfflineScorer.load(EngineConfig(model=str(folder)))
+    [score] = load(hub).score(CHATS[:1])
+
+    assert score.reward == pytest.approx(expected["score"], abs=1e-4)
 
 
 def test_a_new_load_follows_the_branch_unless_it_is_pinned(hub, tmp_path, random_checkpoint):

@@ -10,6 +10,8 @@ from safetensors.torch import save_file
 from support.checkpoints import edit_config, edit_weights, save_adapter
 from support.heads import FAMILIES, PLAIN, SUMMARY, save_family
 from support.public_templates import answer, user
+from support.trained import add_sign_of_trl
+from trainers.reward_models.toys import read_template
 from transformers import (
     AutoConfig,
     AutoModelForSequenceClassification,
@@ -17,7 +19,7 @@ from transformers import (
     AutoTokenizer,
 )
 
-from cluster import EngineConfig, OfflineScorer, rewards_of
+from cluster import ChatWithTools, EngineConfig, OfflineScorer, rewards_of
 from cluster.doctor import model_checks
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.parity import verify
@@ -148,6 +150,93 @@ def test_ms_swift_gets_the_final_newline_only_if_it_trained_on_it(
     assert engine_ids(folder) == tokenize(folder, text, add_special_tokens=True)
 
 
+def add_swift_arguments(folder, **arguments):
+    saved = {"rlhf_type": "rm", "template_backend": "swift", "swift_version": "4.6.0"}
+    (folder / "args.json").write_text(json.dumps(saved | arguments))
+    return folder
+
+
+def test_the_system_message_of_ms_swift_begins_each_chat_without_one(folder):
+    add_swift_arguments(folder, system="Rate it.")
+    default = {"role": "system", "content": "Rate it."}
+    own = [{"role": "system", "content": "Be kind."}, *CHAT]
+    expected = tokenize(folder, render(folder, [default, *CHAT]), add_special_tokens=True)
+    pair = CHAT[:-1], CHAT[-1]["content"]
+
+    for form in (CHAT, pair, ChatWithTools(CHAT), render(folder), [default, *CHAT]):
+        assert engine_ids(folder, form) == expected
+    assert engine_ids(folder, own) == tokenize(folder, render(folder, own), add_special_tokens=True)
+
+
+def test_each_turn_has_the_system_message_of_ms_swift(folder):
+    model = AutoModelForSequenceClassification.from_pretrained(folder, dtype=torch.float32)
+    add_swift_arguments(folder, system="Rate it.")
+    chats = ([{"role": "system", "content": "Rate it."}, *CHAT[:n]] for n in (2, 4))
+    rows = (tokenize(folder, render(folder, chat), add_special_tokens=True) for chat in chats)
+    expected = [model(torch.tensor([ids])).logits.item() for ids in rows]
+
+    [score] = OfflineScorer.load(configure(folder)).score([CHAT], per_turn=True)
+
+    assert score.turn_rewards == pytest.approx(expected, abs=1e-4)
+    assert verify(configure(folder, numerics="reference", max_tokens=200)).passed
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("arguments", [{"system": "Rate it."}, {"new_special_tokens": ["<|x|>"]}])
+def test_an_adapter_of_ms_swift_with_its_own_input_shares_no_base(folder, tmp_path, arguments):
+    adapter = save_adapter(tmp_path / "adapter", folder, task_type="SEQ_CLS")
+    add_swift_arguments(adapter, **arguments)
+
+    with pytest.raises(ModelRefused, match=f"{next(iter(arguments))}.* separate service"):
+        OfflineScorer.load(configure(folder, adapters={"a": str(adapter)}))
+
+
+@pytest.mark.thorough
+def test_an_adapter_of_ms_swift_has_its_new_tokens(folder, tmp_path):
+    n_tokens = len(AutoTokenizer.from_pretrained(folder))
+    model = AutoModelForSequenceClassification.from_pretrained(folder)
+    model.resize_token_embeddings(n_tokens + 1, mean_resizing=False)
+    model.save_pretrained(folder)
+    adapter = save_adapter(tmp_path / "adapter", folder, task_type="SEQ_CLS")
+    add_swift_arguments(adapter, new_special_tokens=["<|rate|>"])
+
+    assert engine_ids(adapter, "Hi<|rate|>", retemplate="never")[-1] == n_tokens
+
+
+@pytest.mark.parametrize("trainer", ["ms-swift", "LLaMA-Factory"])
+def test_a_dated_template_that_the_trainer_has_not_used_must_be_replaced(
+    tmp_path, random_checkpoint, trainer
+):
+    if trainer == "ms-swift":
+        folder = shutil.copytree(random_checkpoint, tmp_path / "model")
+        add_swift_arguments(folder, template="llama3")
+    else:
+        folder = save_family(tmp_path / "model", random_checkpoint, PLAIN)
+        save_file(SUMMARY, folder / "value_head.safetensors")
+    (folder / "chat_template.jinja").write_text(read_template("llama3_2"))
+
+    with pytest.raises(ModelRefused, match=f"{trainer}.* --chat-template"):
+        OfflineScorer.load(configure(folder))
+    OfflineScorer.load(configure(folder, chat_template=read_template("llama3")))
+
+
+def test_trl_outranks_the_keys_that_it_kept_from_openrlhf(folder):
+    edit_config(folder, normalize_reward=False)
+    add_sign_of_trl(folder)
+    assert engine_ids(folder) == tokenize(folder, render(folder))
+
+
+def test_a_model_of_the_first_train_loses_the_bos_of_its_template(folder):
+    edit_config(folder, "tokenizer_config.json", bos_token="<|start_header_id|>")
+    manifest = {"start": "a", "pairs": "b", "bos": "tokenizer"}
+    (folder / "made_from.json").write_text(json.dumps(manifest))
+    text = render(folder).replace("<|start_header_id|>", "")
+    assert engine_ids(folder) == tokenize(folder, text, add_special_tokens=True)
+
+    (folder / "made_from.json").write_text(json.dumps(manifest | {"scoring_version": 2}))
+    assert engine_ids(folder) == tokenize(folder, render(folder))
+
+
 def test_an_unrelated_args_json_is_ignored(folder):
     default = engine_ids(folder)
     (folder / "args.json").write_text('["--epochs", "1"]')
@@ -186,16 +275,15 @@ def test_an_adapter_has_the_format_of_its_base_unless_it_has_its_own_head(folder
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FAMILIES)
-def test_a_published_head_gets_a_preview_and_no_warning(tmp_path, random_checkpoint, name):
+def test_a_published_head_gets_a_preview(tmp_path, random_checkpoint, name):
     folder = save_family(tmp_path / "model", random_checkpoint, FAMILIES[name])
 
     titles = {check.name for check in model_checks(configure(folder, head=FAMILIES[name].named))}
 
     assert "the model sees" in titles
-    assert "training format" not in titles
 
 
-def test_a_model_like_fsfairx_gets_no_warning_about_its_bos(tmp_path, smallest_checkpoint):
+def test_a_model_like_fsfairx_is_not_refused_for_its_bos(tmp_path, smallest_checkpoint):
     folder = shutil.copytree(smallest_checkpoint, tmp_path / "model")
     edit_config(folder, "tokenizer.json", post_processor=None)
     (folder / "training_args.bin").touch()

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 from peft import AutoPeftModelForSequenceClassification, LoraConfig, get_peft_model
-from support.checkpoints import edit_config
-from support.trained import as_trained, configure, follow_advice, list_warnings, make_card_of_trl
+from support.checkpoints import edit_config, save_adapter
+from support.trained import as_trained, configure, make_card_of_trl
 from trainers.reward_models.toys import CHATS, SPARE, read_template, save_base
 from transformers import (
     AutoModelForSequenceClassification,
@@ -23,11 +23,9 @@ from cluster import OfflineScorer, rewards_of
 from cluster.doctor import model_checks
 from cluster.engine.parity import verify
 from cluster.errors import ConfigError, InvalidInput, ModelRefused
-from cluster.offline.identity import ScorerIdentity
 from cluster.offline.manifest import claim
 from cluster.serving.replica.replica import validate_batch
-from cluster.serving.scoring.composite_call import NO_MODEL_SCORE
-from cluster.types import SCORING_VERSION, EncodedBatch
+from cluster.types import EncodedBatch
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 EOS_ID = 4
@@ -134,7 +132,7 @@ def score_last_tokens(run, rows):
         pytest.param(SPARE, None, False, id="read at EOS"),
     ],
 )
-def test_every_input_is_read_as_in_training(train, load, caplog, pad_token, base_pad_id, is_moved):
+def test_every_input_is_read_as_in_training(train, load, pad_token, base_pad_id, is_moved):
     run = train(pad_token)
     edit_config(run.base, pad_token_id=base_pad_id)
     tokenizer = AutoTokenizer.from_pretrained(run.adapter)
@@ -150,9 +148,8 @@ def test_every_input_is_read_as_in_training(train, load, caplog, pad_token, base
     assert rewards_of(score(trimmed)) == score_last_tokens(run, trimmed)
     [turns] = score([CHATS[0] * 3], per_turn=True)
     assert list(turns.turn_rewards) == rewards_of(score([CHATS[0] * n for n in (1, 2, 3)]))
-    assert (turns.scoring_version != SCORING_VERSION) == is_moved
+    assert (".own-pad" in turns.revision) == is_moved
     assert isinstance(score([[tokenizer.pad_token_id]])[0], InvalidInput)
-    assert not list_warnings(caplog)
 
 
 def test_an_unreadable_tensor_fails_only_its_sample(train):
@@ -190,17 +187,6 @@ def test_plain_text_keeps_its_eos_although_chats_end_without_one(train, load):
     assert rewards_of(scores) == score_last_tokens(run, [ids])
 
 
-def test_a_run_has_one_scoring_version_with_rule_only_routes_and_earlier_actors(train, load):
-    [score] = load(train())(CHATS[:1])
-    from_earlier_actor = replace(score, scoring_version=SCORING_VERSION)
-
-    identity = ScorerIdentity.from_score(from_earlier_actor)
-
-    assert identity == ScorerIdentity.from_score(score)
-    for each in (score, from_earlier_actor, NO_MODEL_SCORE):
-        identity.check(each)
-
-
 def test_a_run_whose_component_was_read_at_another_token_says_so(tmp_path):
     claim(tmp_path, {"component_models": {"style": {"revision": "a+b"}}})
 
@@ -232,14 +218,14 @@ def test_a_missing_token_is_restored_for_a_client_of_any_release(train):
 
 
 @pytest.mark.parametrize("template", ["qwen", "llama3"])
-def test_chats_that_do_not_end_with_eos_keep_their_scoring_version(train, load, template):
+def test_chats_that_do_not_end_with_eos_keep_their_revision(train, load, template):
     run = train(template=template)
     without_eos = read_template("llama3").replace("'<|eot_id|>'", "'<|eot_id|>' * (not loop.last)")
 
     scores = load(run, chat_template=without_eos if template == "llama3" else None)(CHATS)
 
     assert rewards_of(scores) == run.rewards
-    assert scores[0].scoring_version == SCORING_VERSION
+    assert ".own-pad" not in scores[0].revision
 
 
 def test_the_ending_eos_overrides_the_trainers_files(train, load):
@@ -258,22 +244,29 @@ def test_one_sign_of_the_trainer_is_enough(train, removed):
 
 
 @pytest.mark.parametrize("removed", [SIGNS, ["tokenizer_config.json"]])
-def test_an_adapter_without_evidence_keeps_its_rewards_and_warns(train, load, caplog, removed):
+def test_an_adapter_without_evidence_needs_its_pad_token(train, load, removed):
     run = train()
     at_eos = score_last_tokens(run, tokenize(run))
     for name in removed:
         (run.adapter / name).unlink()
 
-    assert rewards_of(load(run)(CHATS)) == at_eos
-    [warning] = list_warnings(caplog)
+    with pytest.raises(ModelRefused, match=r"--pad-token .* `tokenizer` .* before .* `config`"):
+        load(run)
 
-    follow_advice(warning, "reward_cluster_ending", run.base)
-    assert rewards_of(load(run)(CHATS)) == at_eos
+    assert rewards_of(load(run, pad_token="tokenizer")(CHATS)) == run.rewards
+    assert rewards_of(load(run, pad_token="config")(CHATS)) == at_eos
 
-    edit_config(run.base, reward_cluster_ending=...)
-    follow_advice(warning, "pad_token_id", run.base)
+
+def test_config_json_can_record_the_pad_token(train, load):
+    run = train()
+    for name in SIGNS:
+        (run.adapter / name).unlink()
+
+    edit_config(run.base, reward_cluster_ending="template")
+    assert rewards_of(load(run)(CHATS)) == score_last_tokens(run, tokenize(run))
+
+    edit_config(run.base, reward_cluster_ending=..., pad_token_id=EOS_ID)
     assert rewards_of(load(run)(CHATS)) == run.rewards
-    assert list_warnings(caplog) == [warning]
 
 
 def test_the_card_of_the_first_trl_that_sets_the_pad_token_is_enough(train):
@@ -293,55 +286,67 @@ def test_the_card_of_the_first_trl_that_sets_the_pad_token_is_enough(train):
         ("sft", "1.21.0"),
     ],
 )
-def test_the_card_of_an_earlier_trl_or_another_trainer_moves_no_reward(train, caplog, tag, version):
+def test_the_card_of_an_earlier_trl_or_another_trainer_is_no_evidence(train, tag, version):
     run = train()
     (run.adapter / "README.md").write_text(make_card_of_trl(tag, version))
     (run.adapter / "training_args.bin").unlink()
 
-    assert score_folder(run.adapter) == score_last_tokens(run, tokenize(run))
-    assert len(list_warnings(caplog)) == 1
+    with pytest.raises(ModelRefused, match="--pad-token"):
+        score_folder(run.adapter)
 
 
 @pytest.mark.parametrize("field", ["center_rewards_coefficient", "chat_template_path", "seed"])
-def test_a_card_that_an_earlier_run_has_left_in_the_folder_moves_no_reward(train, caplog, field):
+def test_a_card_that_an_earlier_run_has_left_in_the_folder_is_no_evidence(train, field):
     run = train()
     torch.save({field: None}, run.adapter / "training_args.bin")
 
-    assert score_folder(run.adapter) == score_last_tokens(run, tokenize(run))
-    assert len(list_warnings(caplog)) == 1
+    with pytest.raises(ModelRefused, match="--pad-token"):
+        score_folder(run.adapter)
 
 
-@pytest.mark.parametrize(
-    ("passes_tokenizer", "setting"), [(False, "reward_cluster_ending"), (True, "pad_token_id")]
-)
-def test_a_plain_trainers_adapter_keeps_its_rewards_and_warns(
-    tmp_path, load, caplog, passes_tokenizer, setting
-):
+@pytest.mark.parametrize(("passes_tokenizer", "setting"), [(False, "config"), (True, "tokenizer")])
+def test_a_plain_trainers_adapter_needs_its_pad_token(tmp_path, load, passes_tokenizer, setting):
     run = train_with_plain_trainer(tmp_path, passes_tokenizer)
 
-    assert rewards_of(load(run)(CHATS)) == score_last_tokens(run, tokenize(run))
-    [warning] = list_warnings(caplog)
+    with pytest.raises(ModelRefused, match="--pad-token"):
+        load(run)
 
-    follow_advice(warning, setting, run.base)
-    assert rewards_of(load(run)(CHATS)) == run.rewards
-    assert list_warnings(caplog) == [warning]
+    assert rewards_of(load(run, pad_token=setting)(CHATS)) == run.rewards
 
 
-def test_verify_and_doctor_warn_once_about_a_merged_adapter(train, trl, tmp_path, caplog):
+def test_a_merged_adapter_needs_its_pad_token(train, trl, tmp_path):
     run = train()
     merged = tmp_path / "merged"
     trl.merge(run.adapter, merged)
 
-    report = verify(configure(merged))
+    for start in (OfflineScorer.load, verify):
+        with pytest.raises(ModelRefused, match="--pad-token"):
+            start(configure(merged))
+    [problem] = [check for check in model_checks(configure(merged)) if check.state == "problem"]
 
-    [warning] = [line for line in report.findings if line.startswith("WARNING")]
-    [note] = [check for check in model_checks(configure(merged)) if check.state == "note"]
-    assert note.found in warning
-    assert report.passed
+    assert "--pad-token" in problem.found
+    for numerics in ("invariant", "reference"):
+        assert score_folder(merged, pad_token="tokenizer", numerics=numerics) == run.rewards
+    assert verify(configure(merged, pad_token="tokenizer")).passed
 
-    follow_advice(warning, "pad_token_id", merged)
-    assert score_folder(merged) == run.rewards
-    assert not list_warnings(caplog)
+
+@pytest.mark.parametrize("pad_token", [None, SPARE])
+def test_adapters_keep_their_token_on_a_base_whose_pad_token_is_set(
+    train, trl, tmp_path, pad_token
+):
+    run = train(pad_token)
+    merged = tmp_path / "merged"
+    trl.merge(run.adapter, merged)
+    edit_config(merged, "tokenizer_config.json", pad_token="<|eot_id|>")
+    edit_config(run.adapter, "adapter_config.json", base_model_name_or_path=str(merged))
+    adapters = {"own": run.adapter, "headless": save_adapter(tmp_path / "headless", merged)}
+    locations = {name: str(folder) for name, folder in adapters.items()}
+
+    shared = OfflineScorer.load(configure(merged, adapters=locations, pad_token="tokenizer"))
+
+    for name, folder in adapters.items():
+        alone = score_folder(folder, pad_token="tokenizer")
+        assert rewards_of(shared.score(CHATS, adapter=name)) == as_trained(alone)
 
 
 def test_verify_and_doctor_show_what_the_model_sees(train):
@@ -380,15 +385,54 @@ def test_both_remedies_for_missing_embeddings_work(train, trl, tmp_path):
     assert score_folder(run.adapter) == run.rewards
 
 
-def test_a_bos_that_differs_from_the_templates_gets_a_warning(train, caplog):
+def test_an_adapter_of_trl_keeps_the_bos_of_its_template(train):
     run = train("[PAD]")
     edit_config(run.adapter, "tokenizer.json", post_processor=None)  # as in the first Llama 3
 
-    assert score_folder(run.adapter) != run.rewards
-    assert score_folder(run.adapter, bos="template") == run.rewards
+    assert score_folder(run.adapter) == run.rewards
 
-    [warning] = list_warnings(caplog)
-    assert "--bos template" in warning
+
+def train_without_bos(trl, folder, lora):
+    """Train on a base whose tokenizer adds a BOS and whose template writes none, like Zephyr."""
+    base = save_base(folder / "base", "llama3", SPARE)
+    template = read_template("llama3").replace("bos_token", "''")
+    edit_config(base, "tokenizer_config.json", chat_template=template)
+    return base, as_trained(trl.train(folder / "model", base, lora=lora))
+
+
+@pytest.mark.parametrize("lora", [False, True])
+def test_trl_gets_no_bos_that_its_template_lacks(trl, tmp_path, lora):
+    _, rewards = train_without_bos(trl, tmp_path, lora)
+
+    assert score_folder(tmp_path / "model") == rewards
+
+
+def test_an_adapter_of_trl_shares_a_base_only_with_its_own_bos(trl, tmp_path):
+    base, rewards = train_without_bos(trl, tmp_path, lora=True)
+    config = configure(base, adapters={"a": str(tmp_path / "model")})
+
+    with pytest.raises(ModelRefused, match="--bos template"):
+        OfflineScorer.load(config)
+    scorer = OfflineScorer.load(replace(config, bos="template"))
+
+    assert rewards_of(scorer.score(CHATS, adapter="a")) == rewards
+
+
+def test_another_trainers_model_needs_its_bos(trl, tmp_path):
+    _, rewards = train_without_bos(trl, tmp_path, lora=False)
+    folder = tmp_path / "model"
+    torch.save({"seed": 0}, folder / "training_args.bin")
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    model = AutoModelForSequenceClassification.from_pretrained(folder)
+    texts = tokenizer.apply_chat_template(CHATS, tokenize=False)
+    with_bos = [model(**tokenizer(text, return_tensors="pt")).logits.item() for text in texts]
+
+    with pytest.raises(ModelRefused, match=r"--bos .* `template` .* `strip`"):
+        score_folder(folder)
+
+    assert score_folder(folder, bos="template") == rewards
+    assert score_folder(folder, bos="strip") == as_trained(with_bos)
+    assert verify(configure(folder, bos="one", numerics="reference")).passed
 
 
 def test_the_refusal_of_a_quantized_base_names_it(train):

@@ -11,7 +11,7 @@ from itertools import product
 import numpy as np
 import pytest
 import torch
-from PIL import Image
+from PIL import Image, ImageDraw
 from safetensors.torch import load_file, save_file
 from support.checkpoints import edit_config, save_adapter
 from support.scoring import alone, load_engine, rewards
@@ -20,6 +20,7 @@ from support.seeing import (
     PlainModel,
     draw,
     save_seeing_model,
+    separate_value_head,
     to_file,
     to_uri,
     turn,
@@ -210,6 +211,104 @@ def test_other_colour_modes(mode, load, find_folder):
     chat = ask(to_file(RED.convert("L" if mode == "I;16" else "RGB").convert(mode)))
     [result] = score(load(), [chat])
     assert result.reward == pytest.approx(PlainModel(find_folder(FUSED)).score(chat), abs=2e-5)
+
+
+@pytest.mark.parametrize("mode", ["RGBA", "LA", "P"])
+def test_transparent_parts_are_white_whatever_the_processor_does(mode, tmp_path):
+    folder = save_seeing_model(tmp_path, FUSED)
+    edit_config(folder, "preprocessor_config.json", do_convert_rgb=False)
+    clear = Image.new("RGBA", (96, 64), (0, 0, 0, 0))
+    on_white = Image.new("RGB", (96, 64), "white")
+    for image in (clear, on_white):
+        ImageDraw.Draw(image).ellipse((9, 9, 70, 50), outline="black", width=4)
+    engine = load_engine(folder, images=True, dtype="float32")
+
+    [result] = score(engine, [ask(to_file(clear.convert(mode)))])
+
+    assert result.reward == pytest.approx(PlainModel(folder).score(ask(on_white)), abs=2e-5)
+
+
+def test_the_tower_runs_without_the_attention_of_cudnn(load):
+    engine = load()
+    seen = []
+    record = lambda *_: seen.append(torch.backends.cuda.cudnn_sdp_enabled())  # noqa: E731
+
+    with engine.model.module.base_model.visual.register_forward_hook(record):
+        score(engine, [ask(draw("orange"))])
+
+    assert seen == [False]
+
+
+@pytest.mark.parametrize("family", [FUSED, "idefics3"])
+def test_a_processor_that_was_saved_without_resizing_resizes(family, find_folder, tmp_path):
+    folder = save_seeing_model(tmp_path, family)
+    edit_config(folder, "preprocessor_config.json", do_resize=False)
+
+    [result] = score(load_engine(folder, images=True, dtype="float32"), [ask(WIDE)])
+
+    expected = PlainModel(find_folder(family)).score(ask(WIDE))
+    assert result.reward == pytest.approx(expected, abs=2e-5)
+
+
+def add_swift_arguments(folder, **arguments):
+    saved = {"rlhf_type": "rm", "template_backend": "swift", "swift_version": "4.6.0"}
+    (folder / "args.json").write_text(json.dumps(saved | arguments))
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("arguments", "settings"),
+    [
+        ({"max_pixels": 8192}, {}),
+        ({"model_kwargs": {"max_pixels": "8192"}}, {}),
+        ({"max_pixels": 2**20, "model_kwargs": {"IMAGE_MAX_TOKEN_NUM": 8, "MAX_PIXELS": 9}}, {}),
+        ({"max_pixels": None, "model_kwargs": {}}, {"max_pixels": 8192}),
+        ({"max_pixels": 2**20}, {"max_pixels": 8192}),
+    ],
+)
+def test_images_have_the_size_with_which_ms_swift_trained(arguments, settings, tmp_path):
+    folder = add_swift_arguments(save_seeing_model(tmp_path, "qwen3_vl"), **arguments)
+    published = {"shortest_edge": 2**16, "longest_edge": 2**24}
+    edit_config(folder, "preprocessor_config.json", size=published)
+    chats = [ask(WIDE), ask(RED), ask(draw("red", (20, 20)))]
+    engine = load_engine(folder, images=True, dtype="float32", image_processor=settings)
+
+    plain = PlainModel(folder, min_pixels=4 * 32**2, max_pixels=8192)
+    expected = [*map(plain.score, chats)]
+    assert [each.reward for each in score(engine, chats)] == pytest.approx(expected, abs=2e-5)
+
+
+@pytest.mark.parametrize(
+    ("add_files", "likely"), [(separate_value_head, 589824), (add_swift_arguments, 12845056)]
+)
+def test_a_trainers_unrecorded_size_must_be_set(add_files, likely, tmp_path):
+    folder = add_files(save_seeing_model(tmp_path, FUSED))
+    with pytest.raises(ModelRefused, match=rf"image_processor: {{max_pixels: N}}.* {likely}"):
+        load_engine(folder, images=True)
+
+    settings = {"max_pixels": 8192}
+    engine = load_engine(folder, images=True, dtype="float32", image_processor=settings)
+    [result] = score(engine, [ask(WIDE)])
+    [text] = score(load_engine(folder), CHATS[-1:])
+
+    assert result.reward == pytest.approx(PlainModel(folder, **settings).score(ask(WIDE)), abs=2e-5)
+    assert isinstance(text, Score)
+
+
+@pytest.mark.thorough
+def test_an_adapter_shares_a_base_only_at_its_own_size(tmp_path):
+    base = save_seeing_model(tmp_path / "base", "qwen3_5", is_classifier=True)
+    adapter = save_adapter(tmp_path / "a", base, task_type="SEQ_CLS", target_modules=["q_proj"])
+    add_swift_arguments(adapter, max_pixels=8192)
+    options = {"images": True, "dtype": "float32"}
+    with pytest.raises(ModelRefused, match=r"{min_pixels: 4096, max_pixels: 8192}"):
+        load_engine(base, adapters={"a": str(adapter)}, **options)
+
+    size = {"min_pixels": 4096, "max_pixels": 8192}
+    shared = load_engine(base, adapters={"a": str(adapter)}, image_processor=size, **options)
+
+    [expected] = score(load_engine(adapter, **options), [ask(WIDE)])
+    assert score(shared, [ask(WIDE)], adapter="a")[0].reward == pytest.approx(expected.reward)
 
 
 @pytest.mark.parametrize(

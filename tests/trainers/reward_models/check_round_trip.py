@@ -1,18 +1,18 @@
-"""A folder that a trainer saved scores as its model did before saving, with the guide's settings.
+"""A folder that a trainer saved scores as its model did before saving, or is refused.
 
 `ops/test-trainers` sets `TRAINERS` and `TRAINER_PYTHON`.
 """
 
 import json
 import os
-import re
 import subprocess
 from contextlib import chdir
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from support.checkpoints import edit_config
-from support.trained import as_trained, configure, follow_advice, list_warnings
+from support.trained import as_trained, configure
 from trainers.reward_models.cases import CASES
 from trainers.reward_models.toys import CHATS, SPARE, read_template, save_base
 from trainers.service import VARIABLES
@@ -41,34 +41,35 @@ def train(tmp_path_factory):
         yield
 
 
+def find_open_settings(folder):
+    """Return the settings that the files in `folder` leave open."""
+    if FOLDERS[folder].variant == "dated":
+        return {"chat_template": read_template("llama3")}
+    if TRAINER == "trl" and folder == "llama3-eos-lora-merged":
+        return {"pad_token": "tokenizer"}
+    return {}
+
+
 @pytest.mark.parametrize("folder", FOLDERS)
-def test_a_saved_model_scores_as_in_training(folder, caplog):
+def test_a_saved_model_scores_as_in_training(folder):
     case = FOLDERS[folder]
     expected = as_trained(json.loads(Path(f"{case.name}.json").read_text()))
-    settings = {"cloned": {"bos": "template"}, "dated": {"chat_template": read_template("llama3")}}
-    config = configure(Path(folder).absolute(), **settings.get(case.variant, {}))
+    config = configure(Path(folder).absolute())
     is_adapter = case.tuning == "lora" and folder != case.merged
     if is_adapter and TRAINER == "openrlhf":
         with pytest.raises(ModelRefused, match="train without LoRA"):
             OfflineScorer.load(config)
         return
 
-    scorer = OfflineScorer.load(config)
-    warnings = list_warnings(caplog)
-    chats = CHATS
-    if case.variant == "system":
-        system = json.loads(re.search(r"\{.*\}", warnings.pop())[0])
-        chats = [[system, *chat] for chat in CHATS]
-    elif TRAINER == "trl" and folder == "llama3-eos-lora-merged":
-        follow_advice(warnings.pop(), "pad_token_id", Path(folder))
-        scorer = OfflineScorer.load(config)
-    elif TRAINER == "swift" and is_adapter and case.variant == "added":
-        assert "new_special_tokens" in warnings.pop()
+    settings = find_open_settings(folder)
+    for name in settings:
+        with pytest.raises(ModelRefused, match=f"engine.{name}"):
+            OfflineScorer.load(config)
+    config = replace(config, **settings)
 
-    assert not warnings
-    assert rewards_of(scorer.score(chats)) == expected
+    assert rewards_of(OfflineScorer.load(config).score(CHATS)) == expected
     if is_adapter:
         assert verify(config).passed
     if is_adapter and case.variant in ("eos", "pad"):
         shared = OfflineScorer.load(configure(case.base, adapters={"a": config.model}))
-        assert rewards_of(shared.score(chats, adapter="a")) == expected
+        assert rewards_of(shared.score(CHATS, adapter="a")) == expected
