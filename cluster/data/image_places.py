@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from cluster.data.media import (
@@ -14,6 +14,7 @@ from cluster.data.media import (
     list_images,
     without_media,
 )
+from cluster.errors import InvalidInput
 from cluster.types import Message
 
 _TAG = re.compile(f"{IMAGE_TAG}|{WRAPPED_PLACEHOLDER.pattern}")
@@ -38,8 +39,8 @@ def mark_images(messages: Sequence[Message], mark: str) -> list[Message]:
     if not tagged:
         return [{**without_media(each), "content": _mark_places(each, mark)} for each in messages]
     marked = [without_media(each) for each in messages]
-    for i in tagged:
-        marked[i]["content"] = mark.join(_TAG.split(marked[i]["content"]))
+    for i, tag in tagged.items():
+        marked[i]["content"] = mark.join(tag.split(marked[i]["content"]))
     return marked
 
 
@@ -54,19 +55,35 @@ def _mark_places(message: Any, mark: str) -> str:
     return mark.join([*pieces, text[position:]])
 
 
-def _find_tagged(messages: Sequence[Message]) -> list[int]:
-    """Return the indices of the messages whose tags stand for the chat's images, if any do.
+def _find_tagged(messages: Sequence[Message]) -> dict[int, re.Pattern[str]]:
+    """Return the pattern of the tags that stand for images, by the index of their message.
 
-    The prompt is tried alone first, because a tool may repeat a tag that the policy wrote.
+    A tool may repeat a tag that the policy wrote, so the most reliable tags are tried first.
+
+    Raises:
+        InvalidInput: Only some of the tags after the prompt can be images.
     """
     n_images = len(list_images(messages))
     has_tag = any(m["role"] == "user" and _TAG.search(m["content"]) for m in messages)
     if not (n_images and has_tag) or any(PLACES_KEY in message for message in messages):
-        return []
+        return {}
     roles = [message["role"] for message in messages]
     n_opening = roles.index("assistant") if "assistant" in roles else len(roles)
-    for end in (n_opening, len(roles)):
-        indices = [i for i in range(end) if roles[i] in ("user", "tool")]
-        if sum(len(_TAG.findall(messages[i]["content"])) for i in indices) == n_images:
-            return indices
-    return []
+    everywhere = {i: _TAG for i, role in enumerate(roles) if role in ("user", "tool")}
+    in_prompt = {i: _TAG for i in everywhere if i < n_opening}
+    placeholders = dict.fromkeys(everywhere, WRAPPED_PLACEHOLDER) | in_prompt
+    from_users = placeholders | {i: _TAG for i in everywhere if roles[i] == "user"}
+
+    def count(tagged: Mapping[int, re.Pattern[str]]) -> int:
+        return sum(len(tag.findall(messages[i]["content"])) for i, tag in tagged.items())
+
+    for tagged in (in_prompt, placeholders, from_users, everywhere):
+        if count(tagged) == n_images:
+            return tagged
+    if count(in_prompt) < n_images < count(everywhere):
+        raise InvalidInput(
+            f"the chat has {n_images} images but {count(everywhere)} image tags, so their places "
+            "are unknown; send images as parts of messages, or configure a substitute reward for "
+            "failed samples"
+        ).blame_sample()
+    return {}

@@ -17,6 +17,7 @@ from cluster.data.pad_runs import shorten_messages
 from cluster.data.response import parse_response
 from cluster.data.sample import Sample
 from cluster.data.text.tools_as_text import write_tools_as_text
+from cluster.errors import InvalidInput
 from cluster.integrations.samples import to_messages
 from cluster.rewards.media import apply_media_setting
 from cluster.rewards.plan import RewardPlan
@@ -101,6 +102,26 @@ def test_tags_are_places_if_there_is_one_per_image(texts, n_images, marked):
     chat = [{"role": role, "content": text} for role, text in zip(roles, texts, strict=True)]
     chat[0]["images"] = [URI] * n_images
     assert mark(chat) == marked
+
+
+def episode(question, *replies, n_images):
+    chat = [{"role": "user", "content": question, "images": [URI] * n_images}]
+    for role, text in replies:
+        chat += [ANSWER, {"role": role, "content": text}]
+    return chat
+
+
+@pytest.mark.parametrize("second", [("user", "b<image>"), ("user", f"b{PAD}"), ("tool", f"b{PAD}")])
+def test_a_tag_that_a_tool_repeats_moves_no_image(second):
+    chat = episode("a<image>", ("tool", "<image>"), second, n_images=2)
+    assert mark(chat)[::2] == ["a@", "<image>", "b@"]
+
+
+def test_a_repeated_tag_beside_a_tools_own_is_the_samples_fault():
+    chat = episode("a<image>", ("tool", "<image>"), ("tool", "b<image>"), n_images=2)
+    with pytest.raises(InvalidInput, match="2 images but 3 image tags") as raised:
+        mark(chat)
+    assert raised.value.sample_fault
 
 
 def test_a_later_mention_of_the_tag_moves_no_part():
