@@ -23,8 +23,7 @@ import numpy as np
 from cluster.errors import ConfigError
 from cluster.integrations import verl_manager, verl_settings
 from cluster.integrations.function_inputs import Results
-
-SHARE_KEY = "reward_cluster"
+from cluster.integrations.verl_settings import SHARE_KEY
 
 
 def add_service_reward(manager: type[Any]) -> type[Any]:
@@ -82,7 +81,8 @@ class _Share(verl_manager.RewardManager):
 
     def _check_settings(self, config: Any) -> None:
         verl_settings.reject_own_hook(config)
-        verl_settings.warn_if_ignored(config, [*map(_rename, ("score", *self._components))])
+        verl_settings.reject_own_reward_model(config)
+        verl_settings.check_gdpo(config, is_whole=False)
         verl_settings.warn_about_filter(config)
 
     def _list_required_keys(self, config: Any) -> list[str]:

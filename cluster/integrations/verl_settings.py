@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Sequence
 from functools import cache
 from importlib.util import find_spec
 from typing import Any
@@ -20,6 +19,7 @@ logger = logging.getLogger(__name__)
 
 TOTAL_KEYS = frozenset({"reward", "seq_reward", "seq_final_reward"})
 """The names under which verl itself stores the whole reward."""
+SHARE_KEY = "reward_cluster"
 WHOLE_REWARD = "reward.reward_manager.name=RewardManager"
 KEEP_VERLS_MANAGER = (
     "name verl's own manager, and add the service's total to its reward with verl_turns or with "
@@ -73,26 +73,46 @@ def stacks_keys(config: Any) -> bool:
     return is_older or bool(get_field(config, "reward.reward_model.enable"))
 
 
-def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
-    """Warn if verl would not train on the service's reward, whose `keys` start with the total's."""
+def reject_own_reward_model(config: Any) -> None:
+    """Raise `ConfigError` if verl would use its own reward model in place of any manager."""
     if get_field(config, "reward.reward_model.enable") and not name_function(config):
-        logger.warning(
-            "verl will ignore the service's reward: with reward.reward_model.enable and no "
+        raise ConfigError(
+            "verl would ignore the service's reward: with reward.reward_model.enable and no "
             "custom_reward_function, it never calls a reward manager. Set "
             "reward.reward_model.enable=false, and serve that model in the service. If it is the "
-            "whole reward, also set %s and "
-            "reward.reward_manager.module.path=pkg://cluster.integrations.verl.",
-            WHOLE_REWARD,
+            f"whole reward, also set {WHOLE_REWARD} and "
+            "reward.reward_manager.module.path=pkg://cluster.integrations.verl"
         )
-    used = list_gdpo_keys(config)
-    if used and uses_newer_trainer(config):
-        logger.warning("verl will fail in its first step: %s.", explain_gdpo())
-    elif used and set(used).isdisjoint(keys):
-        logger.warning(
-            "verl will ignore the service's total: the estimator gdpo trains only on "
-            "algorithm.gdpo_reward_keys (%s). Add %r to them, with a weight if you set "
-            "gdpo_reward_weights.",
-            *(", ".join(used), keys[0]),
+
+
+def check_gdpo(config: Any, is_whole: bool) -> None:
+    """Raise `ConfigError` if GDPO would fail, or would train on none of the service's keys.
+
+    With `is_whole`, the service computes the whole reward, and so all keys are its own.
+    """
+    keys = list_gdpo_keys(config)
+    if keys and uses_newer_trainer(config):
+        raise ConfigError(explain_gdpo())
+    if keys and not is_whole and not any(map(is_share_key, keys)):
+        raise ConfigError(
+            "the estimator gdpo would ignore the service, because it trains only on "
+            f"algorithm.gdpo_reward_keys; add {SHARE_KEY} to them, with a weight if you set "
+            "gdpo_reward_weights"
+        )
+
+
+def is_share_key(key: str) -> bool:
+    """Return whether `key` is one of those that the service adds to verl's own."""
+    return key.partition("/")[0] == SHARE_KEY
+
+
+def reject_length_penalty(config: Any) -> None:
+    """Raise `ConfigError` if DAPO's length penalty is on, which `RewardManager` would drop."""
+    setting = "reward.reward_kwargs.overlong_buffer_cfg.enable"
+    if get_field(config, setting):
+        raise ConfigError(
+            f"RewardManager does not apply DAPO's length penalty; set {setting}=false. To keep "
+            f"the penalty, {KEEP_VERLS_MANAGER}"
         )
 
 
@@ -109,7 +129,7 @@ def warn_about_filter(config: Any) -> None:
 
 
 def warn_about_replaced(config: Any) -> None:
-    """Warn about the parts of verl's own reward that `RewardManager` does not compute."""
+    """Say which function or preset of verl `RewardManager` replaces."""
     function = name_function(config)
     if function:
         logger.warning(
@@ -122,12 +142,6 @@ def warn_about_replaced(config: Any) -> None:
         logger.warning(
             "RewardManager replaces verl's reward.preset=%s. To keep that reward, %s.",
             *(preset, KEEP_VERLS_MANAGER),
-        )
-    if get_field(config, "reward.reward_kwargs.overlong_buffer_cfg.enable"):
-        logger.warning(
-            "RewardManager does not apply DAPO's length penalty (overlong_buffer_cfg). To keep "
-            "it, %s.",
-            KEEP_VERLS_MANAGER,
         )
 
 

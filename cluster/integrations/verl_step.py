@@ -18,7 +18,8 @@ from cluster.integrations import verl_launch
 from cluster.integrations.media import fetch_plan
 from cluster.integrations.service import HookService, hook_service
 from cluster.integrations.verl_manager import RewardManager
-from cluster.integrations.verl_plus import SHARE_KEY, _Share
+from cluster.integrations.verl_plus import _Share
+from cluster.integrations.verl_settings import SHARE_KEY
 from cluster.rewards.effect import REST, TOTAL, TRAINER, EffectRows, list_unrivalled
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.names import CANNOT_WAKE

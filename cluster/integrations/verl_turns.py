@@ -21,7 +21,7 @@ from cluster.errors import ConfigError
 from cluster.integrations import verl_launch, verl_settings, verl_trainers
 from cluster.integrations.discovery import TURNS_VARIABLE, identify_service
 from cluster.integrations.verl_manager import RewardManager
-from cluster.integrations.verl_plus import SHARE_KEY, AddsServiceReward
+from cluster.integrations.verl_plus import AddsServiceReward
 from cluster.integrations.verl_step import NoReward, SharedService, StepScorer
 
 
@@ -31,7 +31,9 @@ def check_config(config: Any) -> None:
         raise ConfigError(verl_trainers.UNSUPPORTED_VERL)
     _check_trainer(config)
     _check_keys(config)
-    if verl_settings.names_own_hook(config) and not _is_whole_reward(config):
+    if _is_whole_reward(config):
+        verl_settings.reject_length_penalty(config)
+    elif verl_settings.names_own_hook(config):
         raise ConfigError(
             "reward.custom_reward_function calls the service during generation, when verl_turns "
             f"keeps it asleep; remove that function and set {verl_settings.WHOLE_REWARD}, or run "
@@ -58,25 +60,15 @@ def _check_trainer(config: Any) -> None:
 
 
 def _check_keys(config: Any) -> None:
-    def is_from_service(key: str) -> bool:
-        return _is_whole_reward(config) or key.partition("/")[0] == SHARE_KEY
-
+    is_whole = _is_whole_reward(config)
     metric = verl_settings.get_filter_metric(config)
-    if metric and is_from_service(metric):
+    if metric and (is_whole or verl_settings.is_share_key(metric)):
         raise ConfigError(
             f"algorithm.filter_groups reads {metric!r} during generation, before the service's "
             "turn; filter by a key of verl's own reward, such as acc, or "
             f"{_suggest_resident_model(config)}"
         )
-    keys = verl_settings.list_gdpo_keys(config)
-    if keys and verl_settings.uses_newer_trainer(config):
-        raise ConfigError(verl_settings.explain_gdpo())
-    if keys and not any(map(is_from_service, keys)):
-        raise ConfigError(
-            "the estimator gdpo would ignore the service, because it trains only on "
-            f"algorithm.gdpo_reward_keys; add {SHARE_KEY} to them, with a weight if you set "
-            "gdpo_reward_weights"
-        )
+    verl_settings.check_gdpo(config, is_whole)
 
 
 def _check_manager(config: Any) -> None:

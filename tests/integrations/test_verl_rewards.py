@@ -1,6 +1,7 @@
 """What verl keeps of its own reward. tests/trainers repeats the sums with verl's own managers."""
 
 import re
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
@@ -105,17 +106,38 @@ async def test_no_reward_counts_twice_in_silence(list_keys, caplog):
         assert caplog.text.count("counts twice") == n_warnings
 
 
-@pytest.mark.parametrize(("cls", "key"), [(Own, "reward_cluster"), (verl.RewardManager, "score")])
-def test_settings_that_drop_a_reward_are_named_at_start(cls, key, caplog):
-    gdpo = {"adv_estimator": "gdpo", "gdpo_reward_keys": ["acc"]}
-    build(cls, algorithm=gdpo | {"gdpo_reward_keys": ["acc", key]})
+@pytest.mark.parametrize("cls", [Own, verl.RewardManager])
+def test_verls_own_reward_model_is_refused_unless_a_function_uses_it(cls):
+    enabled = {"reward_model": {"enable": True}}
+    build(cls, enabled | {"custom_reward_function": {"path": "own.py"}})
+    with pytest.raises(ConfigError, match="never calls a reward manager"):
+        build(cls, enabled)
+
+
+def test_gdpo_needs_a_key_of_the_service(caplog):
+    def gdpo(*keys):
+        return {"adv_estimator": "gdpo", "gdpo_reward_keys": keys}
+
+    build(Own, algorithm=gdpo("acc", "reward_cluster"))
+    build(Own, algorithm=gdpo("acc", "reward_cluster/style"))
+    build(verl.RewardManager, algorithm=gdpo("acc", "style"))
     assert not caplog.text
-    build(cls, algorithm=gdpo)
-    assert f"Add '{key}'" in caplog.text
-    build(cls, {"reward_model": {"enable": True}})
-    assert "never calls a reward manager" in caplog.text
-    build(cls, {"reward_kwargs": {"overlong_buffer_cfg": {"enable": True}}})
-    assert ("overlong_buffer_cfg" in caplog.text) == (cls is verl.RewardManager)
+    with pytest.raises(ConfigError, match="add reward_cluster to them"):
+        build(Own, algorithm=gdpo("acc"))
+
+
+def test_dapos_penalty_is_refused_where_it_would_be_dropped():
+    def penalty(enable):
+        return {"reward_kwargs": {"overlong_buffer_cfg": {"enable": enable}}}
+
+    build(Own, penalty(True))
+    build(verl.RewardManager, penalty(False))
+    with pytest.raises(ConfigError, match=r"overlong_buffer_cfg.enable=false"):
+        build(verl.RewardManager, penalty(True))
+
+
+@pytest.mark.parametrize("cls", [Own, verl.RewardManager])
+def test_a_filter_that_reads_the_sum_is_named_at_start(cls, caplog):
     build(cls, algorithm={"filter_groups": {"enable": True, "metric": "reward"}})
     assert ("all right or all wrong" in caplog.text) == (cls is Own)
 
@@ -139,8 +161,9 @@ def test_gdpo_gets_the_advice_for_the_installed_verl(
 ):
     monkeypatch.setattr(verl_settings, "find_spec", lambda _: has_older_trainer or None)
     gdpo = {"adv_estimator": "gdpo", "gdpo_reward_keys": ["score"]}
-    build(verl.RewardManager, algorithm=gdpo, trainer={"use_v1": use_v1})
-    assert advice in caplog.text if advice else not caplog.text
+    with pytest.raises(ConfigError, match=advice) if advice else nullcontext():
+        build(verl.RewardManager, algorithm=gdpo, trainer={"use_v1": use_v1})
+    assert not caplog.text
 
 
 async def test_a_verl_with_one_trainer_gets_all_numbers_with_either_use_v1(list_keys, monkeypatch):
