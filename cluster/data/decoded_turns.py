@@ -18,9 +18,7 @@ _RESULT_START = "<tool_response>"
 _RESULT_END = "</tool_response>"
 _BETWEEN_RESULTS = re.compile(rf"{_RESULT_END}\s*{_RESULT_START}")
 _TAGGED_REPLY = re.compile(rf"\n?user\n(?={_RESULT_START})|(?<={_RESULT_END})\nassistant\n")
-_REPLY_REMAINS = re.compile(
-    rf"{_RESULT_START}| to=assistant|\nassistant\n|\Sassistant\n\n|\nmodel\n"
-)
+_RESULT_REMAINS = re.compile(rf"{_RESULT_START}| to=assistant|\n(?:tool|observation)\n|ipython\n\n")
 
 
 def split_decoded_turns(text: str) -> list[Message]:
@@ -74,9 +72,9 @@ def split_at_tagged_results(text: str) -> list[Message]:
     ]
 
 
-def may_have_replies(text: str) -> bool:
-    """Return whether a response has text that replies leave when special tokens are removed."""
-    return bool(_REPLY_REMAINS.search(text))
+def may_have_results(text: str) -> bool:
+    """Return whether a response has what a tool's result leaves without its special tokens."""
+    return bool(_RESULT_REMAINS.search(text))
 
 
 def _skip_results(text: str, position: int) -> int:

@@ -11,8 +11,7 @@ from cluster.config import EngineConfig
 from cluster.data.conversation import as_list
 from cluster.data.images import ImageEncoder
 from cluster.data.media import contains_media, find_media, list_images, map_media
-from cluster.data.padding import PaddingCheck
-from cluster.data.placeholders import NO_PIXELS, has_lost_images
+from cluster.data.placeholders import NO_PIXELS, has_lost_media
 from cluster.data.results import catch_invalid, require_reward, valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.data.turns import EncodedTurns, encode_samples
@@ -36,7 +35,6 @@ class OfflineScorer:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._lock = Lock()
-        self._padding = PaddingCheck()
         self._step_tokens = FORWARDS_PER_STEP * engine.config.token_budget
         self.on_tokens: Callable[[int], object] = lambda _: None
 
@@ -62,9 +60,7 @@ class OfflineScorer:
         """Tokenize conversations, and return an `Encoding` or an error for each, in order."""
         items = as_list(conversations)
         loaded = self._load_images(items)
-        encodings = with_errors(loaded, self._engine.encoder.encode_all(valid_items(loaded)))
-        self._padding.warn(items, encodings)
-        return encodings
+        return with_errors(loaded, self._engine.encoder.encode_all(valid_items(loaded)))
 
     def score(
         self, conversations: Sequence[Conversation], adapter: str = "", per_turn: bool = False
@@ -86,24 +82,21 @@ class OfflineScorer:
         loaded = self._load_images(samples)
         if not per_turn:
             encoded = encode_samples(encoder, valid_items(loaded), adapter)
-            results = self._score_items(with_errors(loaded, encoded))
-            self._padding.warn(samples, results)
-            return results
+            return self._score_items(with_errors(loaded, encoded))
         # Expanded lazily, because the prefixes of all conversations may not fit in memory.
         expanded = (encode_samples(encoder, [one], adapter)[0] for one in valid_items(loaded))
         return with_errors(loaded, self._score_items(expanded))
 
     def _load_images(self, items: list[Any]) -> list[Any]:
         """Convert the caller's images to data URIs, as a client does, if the model sees them."""
-        if self._engine.encoder.images is None:
-            return items
+        sees_images = self._engine.encoder.images is not None
         encoder = ImageEncoder()
 
         def load(item: Any) -> Any:
             sample = Sample.of(item)
-            if has_lost_images(sample):
+            if has_lost_media(sample, sees_images):
                 raise IncompleteInput(NO_PIXELS)
-            if not contains_media(sample):
+            if not (sees_images and contains_media(sample)):
                 return item
             uris = iter(encoder.encode(list_images(each for _, each in find_media(sample))))
             loaded = map_media(sample, lambda key, each: next(uris) if key == "images" else each)

@@ -6,6 +6,7 @@ with a service that does not know media.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -21,10 +22,11 @@ from cluster.data.media import (
 )
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
-from cluster.errors import InvalidInput
+from cluster.errors import InvalidInput, NotReady
 from cluster.forks import ForkSafeLock
-from cluster.integrations.service import HookService
-from cluster.serving.client.media import ClientMedia
+from cluster.integrations.loop_client import get_default_adapter
+from cluster.integrations.service import HookService, read_patience_s
+from cluster.serving.client.media import PLAN_TTL_S, ClientMedia
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
@@ -70,6 +72,37 @@ def takes_images(service: HookService) -> bool:
         if known.is_known:
             known.refresh_model(describe)
         return bool(known.model_sees)
+
+
+def needs_media(
+    service: HookService, fields: Mapping[str, Any], component: str | None = None
+) -> bool:
+    """Return whether a row has a model or judge without `media: ignore`. This can block.
+
+    Raises:
+        NotReady: The service did not list its rewards within the hooks' patience.
+    """
+    plan = _wait_for_plan(service)
+    if plan is None or get_default_adapter():
+        return True
+    names = [component] if component else list_routed(plan, fields)
+    affected = plan.blind_names | plan.image_judges
+    return not affected.isdisjoint(plan.add_conditions(names))
+
+
+def _wait_for_plan(service: HookService) -> RewardPlan | None:
+    deadline = time.monotonic() + read_patience_s()
+    plan = fetch_plan(service)
+    while not _plans[service].is_known:
+        if time.monotonic() > deadline:
+            raise NotReady(
+                "a sample has media, and the service has not said which rewards ignore it; check "
+                "that the service is running, that `/v1/reward_plan` can be reached, and that the "
+                "trainer has pydantic"
+            )
+        time.sleep(PLAN_TTL_S)
+        plan = fetch_plan(service)
+    return plan
 
 
 def list_routed(plan: RewardPlan, fields: Mapping[str, Any]) -> list[str]:

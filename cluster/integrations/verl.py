@@ -17,45 +17,50 @@ The interface follows verl 0.10: `run_single` in verl/experimental/reward_loop/r
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any, Literal, TypedDict, cast
 
 from cluster.data.decoded_turns import (
     extract_tool_results,
-    may_have_replies,
+    may_have_results,
     roles_alternate,
     split_at_tagged_results,
     split_decoded_turns,
 )
+from cluster.data.media import contains_media, is_plain_text
+from cluster.data.placeholders import has_placeholder
 from cluster.data.results import Failed, catch_invalid
-from cluster.data.rollout import warn_about_replies
+from cluster.data.sample import Sample
 from cluster.data.trainer_values import TEXT
 from cluster.data.verl_row import SAMPLER_KEYS, drop_keys
-from cluster.errors import InvalidInput, RewardError
-from cluster.integrations.answer_only import check_unmarked, check_unmarked_async
+from cluster.errors import IncompleteInput, InvalidInput, RewardError
 from cluster.integrations.function_inputs import Offer
-from cluster.integrations.media import fetch_plan
+from cluster.integrations.media import needs_media
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.integrations.verl_manager import RewardManager as RewardManager
 from cluster.integrations.verl_metrics import FunctionMetrics
-from cluster.rewards.media import describe_unseen_media, list_placeholder_scores, log_unseen_media
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.client.locate import URL_VARIABLE
 from cluster.serving.phase_mark import find_marked_phase
 from cluster.types import Conversation, Message, Score
 
-logger = logging.getLogger(__name__)
-
-PROMPT_KEYS = ("prompt", "question")
 _MEDIA_TAG = re.compile("<(?:image|video|audio)>")
 _USE_THE_MANAGER = "use cluster.integrations.verl's RewardManager"
-_NO_TOKENS = "verl passes neither special tokens nor the template's `<think>` to reward functions"
+_NO_COUNT = (
+    "but verl's managers dapo, gdpo and rate_limited pass no `num_turns`, so a tool's output would "
+    f"be scored as the policy's words; {_USE_THE_MANAGER}, or set `split_turns: false` in "
+    "reward_kwargs if every rollout is one turn"
+)
+_NO_MEDIA = (
+    "the prompt has the tag <image>, <video> or <audio>, but verl passes no media to reward "
+    f"functions; {_USE_THE_MANAGER}, or, to score the text alone, set `media: ignore` for each "
+    "model and judge in `rewards`"
+)
 
 
 class ScoreDict(TypedDict):
@@ -102,7 +107,7 @@ async def compute_score(
         reward_router_address: Used as the service's address, unless `url`, `app` or
             `REWARD_CLUSTER_URL` is set.
         reward_model_tokenizer: Ignored.
-        prompt_key: The key of the prompt in `extra_info`. Defaults to `prompt`, then `question`.
+        prompt_key: The key of the prompt in `extra_info`. Defaults to `prompt`.
         failed: The reward to use for a sample that itself causes scoring to fail, for example by
             being too long. By default, the error is raised.
         url: The URL of the service; see `HookService`.
@@ -124,12 +129,10 @@ async def compute_score(
     options["offers"] = partial(
         _list_offers, [data_source], [solution_str], [ground_truth], [extra_info]
     )
+    if _has_media_tag(chats[0]):
+        chats = await asyncio.to_thread(_refuse_lost_media, service, chats, **rows)
     results = await service.score_async(chats, **rows, **options)
-    scores = list_placeholder_scores(chats, results, _MEDIA_TAG)
-    if scores:
-        await asyncio.to_thread(_warn_about_image_tag, service, scores)
     [output] = _build_score_dicts(service, results, failed, components)
-    await check_unmarked_async(service, chats, _NO_TOKENS, _USE_THE_MANAGER)
     return output
 
 
@@ -167,11 +170,8 @@ def compute_score_batch(
     rows = _build_field_options(fields, data_sources, truths, infos)
     options = build_call_options(None, None, phase=find_marked_phase(infos))
     options["offers"] = partial(_list_offers, data_sources, solution_strs, truths, infos)
+    chats = _refuse_lost_media(service, chats, **rows)
     results = service.score(chats, **rows, **options)
-    scores = list_placeholder_scores(chats, results, _MEDIA_TAG)
-    if scores:
-        _warn_about_image_tag(service, scores)
-    check_unmarked(service, chats, _NO_TOKENS, _USE_THE_MANAGER)
     return _build_score_dicts(service, results, failed, components)
 
 
@@ -187,55 +187,65 @@ def _get_service(
 def _build_chat(
     response: str, info: Mapping[str, Any] | None, prompt_key: str | None, split_turns: bool
 ) -> Conversation:
-    keys = PROMPT_KEYS if prompt_key is None else (prompt_key,)
-    prompt = next((info[key] for key in keys if info and info.get(key) is not None), None)
+    info = info or {}
+    prompt = _get_prompt(info, "prompt" if prompt_key is None else prompt_key)
+    completion = _read_turns(response, info) if split_turns else response
+    return build_conversation(prompt, completion)
+
+
+def _get_prompt(info: Mapping[str, Any], key: str) -> str | list[Any]:
+    prompt = info.get(key)
     if prompt is None:
         raise InvalidInput(
-            f"extra_info has no {' or '.join(map(repr, keys))}, and verl does not pass the "
-            "prompt to reward functions; use this module's RewardManager, store the prompt in "
-            "extra_info during data preparation, or set prompt_key in reward_kwargs"
+            f"extra_info has no {key!r}, and verl does not pass the prompt to reward functions; "
+            f"{_USE_THE_MANAGER}, or set prompt_key in reward_kwargs to a key that has the whole "
+            "prompt that the policy saw"
         )
-    if prompt_key is None and (info or {}).get("prompt") is None:
-        _warn_about_question()
-    n_turns = int((info or {}).get("num_turns") or 0) - 1  # verl counts the prompt as one turn.
-    completion = _split_rollout(response, n_turns) if split_turns and n_turns > 1 else response
-    if split_turns and n_turns < 0 and may_have_replies(response):
-        # Without the count, a policy could forge turns to hide text, or to stop the run.
-        warn_about_replies(
-            "verl passed no `num_turns`, which its managers dapo, gdpo and rate_limited omit",
-            f"{_USE_THE_MANAGER}, or the manager naive",
-        )
-    return build_conversation(prompt if isinstance(prompt, str) else list(prompt), completion)
+    return prompt if isinstance(prompt, str) else list(prompt)
 
 
-@cache
-def _warn_about_question() -> None:
-    logger.warning(
-        "Responses are scored against extra_info['question'], which usually is not the whole "
-        "prompt that the policy saw. Use cluster.integrations.verl's RewardManager, which reads "
-        "raw_prompt, or set prompt_key=question in reward_kwargs if this is intended."
-    )
+def _read_turns(response: str, info: Mapping[str, Any]) -> str | list[Message]:
+    """Return the text of a single turn, or the messages of a rollout. Raises InvalidInput."""
+    n_turns = int(info.get("num_turns") or 0) - 1  # verl counts the prompt as one turn.
+    if n_turns > 1:
+        return _split_rollout(response, n_turns)
+    # Without the count, a policy could forge turns to hide text.
+    if n_turns < 0 and _has_tools(info):
+        raise InvalidInput(f"the row has tools, {_NO_COUNT}")
+    if n_turns < 0 and may_have_results(response):
+        raise InvalidInput(f"the response may have a tool's result, {_NO_COUNT}").blame_sample()
+    return response
 
 
-def _warn_about_image_tag(service: HookService, scores: Sequence[Score]) -> None:
-    plan = fetch_plan(service)
-    is_shown = plan and any(not plan.image_judges.isdisjoint(s.components) for s in scores)
-    if is_shown or describe_unseen_media(plan, scores):
-        log_unseen_media(
-            "a prompt has the tag <image>, <video> or <audio>, but verl passes no media to reward "
-            f"functions, so the reward rates the text alone; {_USE_THE_MANAGER} with a reward "
-            "that has `media: send`, or set `media: ignore` if this is intended"
-        )
+def _has_tools(info: Mapping[str, Any]) -> bool:
+    """Return whether a row sets up tools or an interaction. Parquet fills other rows with None."""
+    settings = (info.get(key) or {} for key in ("tools_kwargs", "interaction_kwargs"))
+    return bool(info.get("need_tools_kwargs")) or any(any(each.values()) for each in settings)
+
+
+def _has_media_tag(chat: Conversation | InvalidInput) -> bool:
+    if isinstance(chat, InvalidInput) or is_plain_text(chat, _MEDIA_TAG):
+        return False
+    return has_placeholder(Sample.of(chat), _MEDIA_TAG) and not contains_media(chat)
+
+
+def _refuse_lost_media(
+    service: HookService, chats: Sequence[Any], fields: Sequence[Mapping[str, Any]] | None = None
+) -> list[Any]:
+    """Replace each chat whose media a model or judge would miss with an error. This can block."""
+    return [
+        IncompleteInput(_NO_MEDIA) if _has_media_tag(chat) and needs_media(service, row) else chat
+        for chat, row in zip(chats, fields or [{}] * len(chats), strict=True)
+    ]
 
 
 def _split_rollout(text: str, n_turns: int) -> list[Message]:
     """Split a decoded multi-turn rollout into messages at its role names.
 
-    There are fewer than the `n_turns` turns that verl reported if the text was truncated. A text
-    whose role names do not mark its turns is one response.
+    There are fewer than the `n_turns` turns that verl reported if the text was truncated.
 
     Raises:
-        InvalidInput: There are more, because a message imitates turns.
+        InvalidInput: A message imitates turns, or the template leaves no role names.
     """
     turns = split_decoded_turns(f"assistant\n{text}")
     # Llama writes one turn per tool result, where verl counts one for all parallel calls.
@@ -249,16 +259,12 @@ def _split_rollout(text: str, n_turns: int) -> list[Message]:
     is_imitated = alternate and len(counted) > n_turns + 1
     if len(tagged) == n_turns and not is_imitated and _has_only_results(tagged[1::2]):
         turns = tagged
-    elif len(counted) > n_turns:
+    elif len(counted) > n_turns or not alternate or len(turns) == 1:
         raise InvalidInput(
             f"cannot split the rollout into turns: verl reports {n_turns} turns after the prompt, "
-            f"and the role names in the decoded text mark {len(counted)}; {_USE_THE_MANAGER}, or "
+            f"which the role names in the decoded text do not mark; {_USE_THE_MANAGER}, or "
             "set `split_turns: false` in reward_kwargs to score the whole text as one response"
         ).blame_sample()
-    elif not alternate or len(turns) == 1:
-        cause = "verl removes the special tokens that separate this policy's turns"
-        warn_about_replies(cause, _USE_THE_MANAGER)
-        return [Message(role="assistant", content=text)]
     return [message for turn in turns for message in extract_tool_results(turn)]
 
 

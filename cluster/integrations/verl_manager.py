@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import dropwhile
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -19,17 +20,18 @@ from cluster.data.results import catch_invalid
 from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rollout
 from cluster.data.trainer_values import PROMPT, TEXT
 from cluster.data.verl_row import expand_verl_row
-from cluster.errors import InvalidInput
+from cluster.errors import IncompleteInput, InvalidInput
 from cluster.integrations import verl_settings
 from cluster.integrations.coalescer import Coalescer
 from cluster.integrations.function_inputs import Offer, Results
+from cluster.integrations.media import needs_media
 from cluster.integrations.policy_tokens import PolicyTokens
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
+from cluster.integrations.spelled_stops import escape_spelled_stops, unescape_stops
 from cluster.integrations.verl_metrics import FunctionMetrics
 from cluster.integrations.verl_prompt import repair_cut_prompt
-from cluster.rewards.media import log_unseen_media, may_need_media
 from cluster.serving.call_merger import MAX_ITEMS
 from cluster.serving.client.driver_variables import adopt_driver_variables
 
@@ -96,6 +98,10 @@ class RewardManager:
         if tokenizer.eos_token_id is not None:
             ending.add(tokenizer.eos_token_id)
         self._stops = {id_: self._decode([id_]) for id_ in ending}
+        assert self._converter.policy is not None
+        turn_ends = self._converter.policy.markup.turn_ends
+        added = tokenizer.get_added_vocab()
+        self._turn_ends = {added[stop]: stop for stop in turn_ends if stop in added} | self._stops
 
     async def run_single(self, data: Any) -> dict[str, Any]:
         """Score the last sequence of `data`, a `DataProto` with the outputs of one rollout."""
@@ -109,7 +115,6 @@ class RewardManager:
         results = await self._service.score_async(
             [chat], offers=lambda: [self._offer(item)], **build_call_options(None, rows, *progress)
         )
-        _warn_about_tool_images([chat], results)
         return self._build_outputs(results)[0]
 
     def _prepare_call(self, items: Sequence[Any], **options: Any) -> Callable[[], Results]:
@@ -124,12 +129,7 @@ class RewardManager:
         def list_offers() -> list[Offer]:
             return [self._offer(item) for item in items]
 
-        def call() -> Results:
-            results = self._service.score(chats, offers=list_offers, **options)
-            _warn_about_tool_images(chats, results)
-            return results
-
-        return call
+        return partial(self._service.score, chats, offers=list_offers, **options)
 
     def _build_outputs(self, results: Results) -> list[dict[str, Any]]:
         """Return what `run_single` returns for each result."""
@@ -155,13 +155,27 @@ class RewardManager:
         )
 
     def _check_settings(self, config: Any) -> None:
+        verl_settings.reject_own_reward_model(config)
+        verl_settings.check_gdpo(config, is_whole=True)
+        verl_settings.reject_length_penalty(config)
         verl_settings.warn_about_replaced(config)
-        verl_settings.warn_if_ignored(config, ("score", *self._components))
 
     def _list_required_keys(self, config: Any) -> list[str]:
         return verl_settings.list_required_keys(config)
 
     def _read_rollout(self, item: Any) -> Reading:
+        chat = self._read_tokens(item)
+        if not _has_image_from_tool(chat):
+            return chat
+        if needs_media(self._service, self._select_fields(item.non_tensor_batch)):
+            # The policy chooses its calls, and can make a tool repeat the placeholder.
+            raise IncompleteInput(
+                "a tool returned an image, whose pixels verl does not pass to a reward manager; "
+                "to score the text alone, set `media: ignore` for each model and judge in `rewards`"
+            ).blame_sample()
+        return chat
+
+    def _read_tokens(self, item: Any) -> Reading:
         tensors = item.batch
         columns = item.non_tensor_batch
         if columns.get("raw_prompt") is None:
@@ -187,26 +201,19 @@ class RewardManager:
         # verl counts the prompt as one turn. The count is 0 if an agent loop does not set it.
         n_turns = int(columns.get("__num_turns__") or 0)
         written = self._decode(ids)
-        # A policy can spell a stop token with other tokens, and then go on. Without a count, a
-        # stop is the only sign of a reply, so only the token that every engine stops at counts.
-        stops = []
-        for id_, text in self._stops.items():
-            is_spelled = written.count(text) != ids.count(id_)
-            if is_spelled:
-                continue
-            if n_turns or id_ == self._tokenizer.eos_token_id:
-                stops.append(text)
-        n_environment_turns = (n_turns - 1) // 2 if n_turns else None
+        n_replies = (n_turns - 1) // 2 if n_turns else None
+        text = written
+        if n_replies != 0:
+            text = escape_spelled_stops(self._decode, ids, written, self._turn_ends)
+        # Without a count, a stop is the only sign of a reply, so only the token that every engine
+        # stops at counts.
+        eos_id = self._tokenizer.eos_token_id
+        stops = [stop for id_, stop in self._stops.items() if n_turns or id_ == eos_id]
         is_cut = self._max_tokens is not None and len(ids) >= self._max_tokens
-        return read_rollout(
-            self._converter,
-            seen,
-            written,
-            n_environment_turns,
-            messages,
-            stops=stops,
-            is_cut=is_cut,
+        chat = read_rollout(
+            self._converter, seen, text, n_replies, messages, stops=stops, is_cut=is_cut
         )
+        return chat if text == written else unescape_stops(chat)
 
     def _select_fields(self, columns: Mapping[str, Any]) -> dict[str, Any]:
         return select_fields(expand_verl_row(columns), self._fields)
@@ -225,20 +232,10 @@ class RewardManager:
         return {"label": row["ground_truth"], **row, **own}
 
 
-def _warn_about_tool_images(chats: Sequence[Reading | InvalidInput], results: Results) -> None:
-    for chat, result in zip(chats, results, strict=True):
-        if may_need_media(result) and _has_image_from_tool(chat):
-            log_unseen_media(
-                "a tool returned an image, which verl does not pass to a reward manager, so models "
-                "and judges rate the episode without it"
-            )
-
-
-def _has_image_from_tool(chat: Reading | InvalidInput) -> bool:
-    if not isinstance(chat, Reading):
-        return False
-    replies = (message for message in chat.messages if message["role"] == "tool")
-    return any(PLACEHOLDER.search(str(reply.get("content"))) for reply in replies)
+def _has_image_from_tool(chat: Reading) -> bool:
+    rollout = dropwhile(lambda message: message["role"] != "assistant", chat.messages)
+    replies = (message for message in rollout if message["role"] != "assistant")
+    return any(PLACEHOLDER.search(reply["content"]) for reply in replies)
 
 
 def _find_tokens(item: Any) -> tuple[Any, Any]:

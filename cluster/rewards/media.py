@@ -1,15 +1,13 @@
 """The `media` setting of a reward: who gets a sample's images, who ignores them, and who refuses.
 
-A model or judge never misses media silently. It refuses a sample whose messages have media. If the
-prompt has only a placeholder, earlier releases returned a reward, which is kept with a warning.
+A model or judge never misses media silently. It refuses a sample whose messages have media, or
+whose prompt has only a placeholder for it.
 """
 
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeGuard
 
@@ -17,7 +15,6 @@ from cluster.data.admission import is_assistant
 from cluster.data.images import check_image_limits, is_data_uri, unwrap_source
 from cluster.data.media import (
     PLACEHOLDER,
-    contains_media,
     find_media,
     has_media,
     is_plain_text,
@@ -43,7 +40,7 @@ _IGNORE = "to score the text alone, set `media: ignore` for that entry of `rewar
 
 def find_media_error(plan: RewardPlan, names: Set[str], sample: Sample) -> RewardError | None:
     """Return why one of the rewards `names` cannot score an admitted sample, or None."""
-    if sample.media is None and not plan.image_judges:
+    if sample.media is None and not plan.image_judges and is_plain_text(sample, PLACEHOLDER):
         return None
     messages = [message for _, message in find_media(sample)]
     for name in names:
@@ -58,16 +55,16 @@ def apply_media_setting(
     """Return the parsed `response` of a sample as the rule, function or judge `name` gets it."""
     if isinstance(response, InvalidInput) or sample.reading is None:
         return response
-    if plan.rewards[name].judge and (shortened := shorten_messages(response.messages)):
-        response = replace(response, messages=shortened)
+    if plan.rewards[name].judge and (shortened := shorten_messages(response.context)):
+        response = response.with_context(shortened)
     messages = sample.reading.messages
     if name in plan.image_judges:
         messages = [*map(_unwrap_images, messages)]
-        shown = replace(response, messages=[*map(_unwrap_images, response.messages)])
+        shown = response.with_context([*map(_unwrap_images, response.context)])
         return catch_invalid(_check, plan, name, sample, messages, None) or shown
     if not has_media(messages):
         return response
-    text = replace(response, messages=[*map(without_media, response.messages)])
+    text = response.with_context([*map(without_media, response.context)])
     return catch_invalid(_check, plan, name, sample, messages, None) or text
 
 
@@ -96,6 +93,8 @@ def _check(
             f"`media: refuse`; {_IGNORE}, or `media: send` to show it images"
             + ("" if is_external else ", which needs `engine.images`")
         )
+    if name in plan.blind_names and has_placeholder(sample):
+        raise IncompleteInput(NO_PIXELS)
     if name not in plan.image_judges:
         return
     if any("videos" in message or "audio" in message for message in messages):
@@ -125,20 +124,6 @@ def may_need_media(result: object) -> TypeGuard[Score]:
     if not result.components:
         return not result.unrouted
     return not all(c.source.startswith(("rule ", "call ")) for c in result.components.values())
-
-
-def list_placeholder_scores(
-    conversations: Sequence[Any], results: Sequence[Any], pattern: re.Pattern[str] = PLACEHOLDER
-) -> list[Score]:
-    """Return the scores that a model or judge gave to prompts with a placeholder."""
-    return [
-        result
-        for conversation, result in zip(conversations, results, strict=True)
-        if not is_plain_text(conversation, pattern)
-        and may_need_media(result)
-        and has_placeholder(Sample.of(conversation), pattern)
-        and not contains_media(conversation)
-    ]
 
 
 def describe_unseen_media(plan: RewardPlan | None, scores: Iterable[Score]) -> str:

@@ -19,7 +19,6 @@ from cluster.engine.encoding.tokenizer import load_tokenizer
 from cluster.errors import InvalidInput, NotFinite, RewardError, TooLong
 from cluster.integrations import ms_swift, nemo_rl, openrlhf, ray_data, skyrl, trl, verifiers, verl
 from cluster.integrations.progress import get_verl_progress
-from cluster.rewards.media import log_unseen_media
 from cluster.rewards.plan import RewardPlan
 from cluster.types import ChatWithTools, Component
 
@@ -271,19 +270,17 @@ def test_ms_swift_sends_no_images_for_a_row_that_is_routed_to_a_rule(scorer):
         hook(["12"] * 2, [chat] * 2, images=[["a.png"]] * 2, task=["math", "chat"])
 
 
-@pytest.mark.parametrize("media", ["refuse", "send"])
-def test_openrlhf_reports_an_image_that_only_its_query_shows(reward, scorer, caplog, media):
+@pytest.mark.parametrize("media", ["refuse", "send", "ignore"])
+def test_openrlhf_reports_an_image_that_only_its_query_shows(reward, scorer, media):
     scorer.plan = RewardPlan({"quality": RewardConfig(model=True, media=media)}, TotalConfig())
-    log_unseen_media.cache_clear()
     prompt = "<|im_start|>user\n<image>What colour?<|im_end|>\n<|im_start|>assistant\n"
     batch = [prompt.replace("<image>", "<image>" * 576) + "red"], [prompt], [None]
-    if media == "send":
+    if media != "ignore":
         with pytest.raises(InvalidInput, match="did not pass any pixels"):
             openrlhf.reward_func_of(failed=FAILED)(*batch)
     else:
         rewards = openrlhf.reward_func_of()(*batch)["rewards"]
         assert rewards.item() == pytest.approx(reward((prompt, "red")))
-        assert caplog.text.count("did not see") == 1
 
 
 def test_verl_splits_multi_turn_rollouts_by_its_turn_count(scorer):
@@ -304,8 +301,7 @@ def test_verl_splits_multi_turn_rollouts_by_its_turn_count(scorer):
         run(text.replace("\n12\n", f"\n{output}\n"))
         assert last_request(scorer) == [USER, turns[0], message("tool", output.strip()), turns[2]]
 
-    run("A template without role names.")
-    assert last_request(scorer) == [USER, message("assistant", "A template without role names.")]
+    assert run("A template without role names.") == FAILED
 
     run(text, split_turns=False)
     assert last_request(scorer) == [USER, message("assistant", text)]

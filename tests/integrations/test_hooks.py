@@ -47,7 +47,7 @@ def by_trl(func, answers):
 
 
 def by_verl(func, answer, **settings):
-    sample = {"data_source": "gsm8k", "ground_truth": "4", "extra_info": {"question": "Hi"}}
+    sample = {"data_source": "gsm8k", "ground_truth": "4", "extra_info": {"prompt": "Hi"}}
     return call(func, solution_str=answer, reward_model_tokenizer=None, **sample | settings)
 
 
@@ -326,13 +326,3 @@ def test_trl_knows_every_key_of_its_recipe_and_of_the_toy_run(rewards, method):
 def test_the_recipe_for_openrlhf_rewards_every_sample(rewards):
     func = run_path(str(RECIPES / "openrlhf_reward.py"))["reward_func"]
     assert by_openrlhf(func, ["4", "5", LONG])["rewards"].tolist() == float32([*rewards, -30])
-
-
-def test_verl_warns_once_if_it_scores_against_the_question(caplog):
-    verl._warn_about_question.cache_clear()
-    by_verl(verl.compute_score, "4", prompt_key="question")
-    by_verl(verl.compute_score, "4", extra_info={"prompt": PROMPT, "question": "Hi"})
-    assert "RewardManager" not in caplog.text
-    for _ in range(2):
-        by_verl(verl.compute_score, "4")
-    assert caplog.text.count("RewardManager") == 1

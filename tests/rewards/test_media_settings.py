@@ -24,10 +24,10 @@ from cluster.data.text.query import split_query
 from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.errors import InvalidInput, TooLong
 from cluster.rewards.components import Components, Question
-from cluster.rewards.media import apply_media_setting, find_media_error, list_placeholder_scores
+from cluster.rewards.media import apply_media_setting, find_media_error
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.validation import find_reward_problems
-from cluster.types import Score
+from cluster.types import ChatWithTools
 
 A = "data:image/png;base64,AAAA"
 B = "data:image/png;base64,BBBB"
@@ -236,22 +236,47 @@ def test_an_expansion_shows_that_a_query_has_media(tag, seen, has_media, is_temp
     query = "<|im_end|>" * 8 + template(seen) + "<image>" * 8
     sample = Admission().admit(split_query(query, prompt))
 
-    rewards = {"j": {"judge": {"url": "http://127.0.0.1"}, "media": "send"}}
-    plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
-    assert ("any pixels" in str(find_media_error(plan, {"j"}, sample))) == has_media
+    for media in ("send", "refuse"):
+        assert ("any pixels" in str(find_error(sample, media))) == has_media
 
-    model_score = Score(
-        reward=1.0,
-        n_tokens=1,
-        n_bos=0,
-        truncated=False,
-        queue_s=0,
-        forward_s=0,
-        model="m",
-        revision="r",
-        numerics="fast",
-    )
-    assert len(list_placeholder_scores([sample], [model_score])) == has_media
+
+def find_error(chat, media):
+    rewards = {"j": {"judge": {"url": "http://127.0.0.1"}, "media": media}}
+    plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
+    return find_media_error(plan, {"j"}, Admission().admit(chat))
+
+
+def in_every_form(question, reply):
+    templated = f"<|im_start|>user\n{question}<|im_end|>\n<|im_start|>assistant\n"
+    answer = {"role": "assistant", "content": reply}
+    return [
+        (question, reply),
+        (templated, reply),
+        f"{templated}{reply}<|im_end|>",
+        ([shown_text(question)], reply),
+        [shown_text([{"type": "text", "text": question}]), answer],
+        [{"from": "human", "value": question}, {"from": "gpt", "value": reply}],
+        ChatWithTools([shown_text(question), answer], template_kwargs={"x": 1}),
+    ]
+
+
+@pytest.mark.parametrize("chat", in_every_form("<|image_pad|>What is it?", "Red."))
+def test_a_placeholder_in_the_prompt_is_refused_unless_media_is_ignored(chat):
+    error = find_error(chat, "refuse")
+    assert "`media: ignore`" in error.message
+    assert not error.sample_fault
+    assert find_error(chat, "ignore") is None
+
+
+@pytest.mark.parametrize(
+    "chat",
+    [
+        *in_every_form("What does <image> mean in SVG?", "It is like <|image_pad|>."),
+        [shown_text("Hi"), ANSWER, {"role": "tool", "content": "<|image_pad|>"}, ANSWER],
+    ],
+)
+def test_a_bare_tag_and_what_the_policy_can_write_are_text(chat):
+    assert find_error(chat, "refuse") is None
 
 
 @pytest.mark.thorough

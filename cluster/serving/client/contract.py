@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Self
 
 from cluster.data.conversation import as_list
 from cluster.data.group_ids import Groups, check_grouping
-from cluster.data.padding import PaddingCheck
 from cluster.data.reward_log import get_reward_log
 from cluster.data.trainer_values import TrainerRewards
 from cluster.data.transforms import Transforms, uses_groups
@@ -111,9 +110,7 @@ class Client(ABC):
         items = self._media.prepare(self.reward_plan, self.model, items, options)
         _check_grouping(items, options)
         results = self._score(items, options)
-        self._media.warn_if_unseen(self.reward_plan, items, results)
         get_reward_log().record_warnings(results)
-        self._padding.warn(items, results)
         if strict:
             raise_first_error(results)
         return results
@@ -148,11 +145,7 @@ class Client(ABC):
             per_turn=per_turn,
         )
         items = self._media.prepare(self.reward_plan, self.model, items, options)
-        return self._padding.watch(items, self._stream(items, options))
-
-    @cached_property
-    def _padding(self) -> PaddingCheck:
-        return PaddingCheck()
+        return self._stream(items, options)
 
     @cached_property
     def _media(self) -> ClientMedia:
@@ -287,9 +280,7 @@ class AsyncClient(ABC):
             items = await self._media.prepare(self.reward_plan, self.model, items, options)
             _check_grouping(items, options)
             results = await self._score(items, options)
-        await self._media.warn_if_unseen(self.reward_plan, items, results)
         get_reward_log().record_warnings(results)
-        self._padding.warn(items, results)
         if strict:
             raise_first_error(results)
         return results
@@ -344,12 +335,7 @@ class AsyncClient(ABC):
         items = await self._media.prepare(self.reward_plan, self.model, items, options)
         async with aclosing(self._stream(items, options)) as results:
             async for i, result in results:
-                self._padding.warn([items[i]], [result])
                 yield i, result
-
-    @cached_property
-    def _padding(self) -> PaddingCheck:
-        return PaddingCheck()
 
     @cached_property
     def _media(self) -> AsyncClientMedia:

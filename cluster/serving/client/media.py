@@ -1,4 +1,4 @@
-"""Prepares the media of a call in the caller's process, and warns about media that nobody saw.
+"""Prepares the media of a call in the caller's process.
 
 Media travels as digests. Only the images that a model or judge is to see travel as data URIs. The
 reward plan says which those are, or the model's description for a call that bypasses the plan.
@@ -19,8 +19,7 @@ from cluster.data.media import contains_media, find_media, list_images, map_medi
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.errors import InvalidInput
-from cluster.rewards.media import describe_unseen_media, list_placeholder_scores, log_unseen_media
-from cluster.serving.calls import CallOptions, ScoreResult
+from cluster.serving.calls import CallOptions
 from cluster.serving.deadline import cap_wait_s
 
 if TYPE_CHECKING:
@@ -107,15 +106,6 @@ class ClientMedia(_KnownPlan):
             self.refresh_model(describe, options.deadline)
         return self._reduce(items, options)
 
-    def warn_if_unseen(
-        self, fetch: Fetch, items: Sequence[Any], results: Sequence[ScoreResult]
-    ) -> None:
-        """Log once that a model or judge has scored a prompt with a placeholder."""
-        if scores := list_placeholder_scores(items, results):
-            if not self.is_known:
-                self.refresh(fetch)
-            log_unseen_media(describe_unseen_media(self.plan, scores))
-
     def refresh(self, fetch: Fetch, deadline: float | None = None) -> None:
         """Fetch the plan if it may be outdated. A failure leaves the last one."""
         if self._is_stale:
@@ -146,14 +136,6 @@ class AsyncClientMedia(_KnownPlan):
                 self.model_sees = (await describe()).images
             self._described_at = time.monotonic()
         return await asyncio.to_thread(self._reduce, items, options)
-
-    async def warn_if_unseen(
-        self, fetch: AsyncFetch, items: Sequence[Any], results: Sequence[ScoreResult]
-    ) -> None:
-        if scores := list_placeholder_scores(items, results):
-            if not self.is_known:
-                await self._refresh(fetch, None)
-            log_unseen_media(describe_unseen_media(self.plan, scores))
 
     async def _refresh(self, fetch: AsyncFetch, deadline: float | None) -> None:
         if self._is_stale:

@@ -293,4 +293,4 @@ async def _score_in_groups(
     results = await service.score(query, emit)
     if has_text and valid_items(results):
         warning = check_query_groups(query, body)
-    return results, [*filter(None, (warning, service.check_unseen_media(query, results)))]
+    return results, [warning] if warning else []

@@ -20,7 +20,6 @@ from cluster.data.sample import Sample
 from cluster.data.transforms import add_transformed_rewards
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, NotReady, RewardError
-from cluster.rewards.media import describe_unseen_media, list_placeholder_scores
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.calls import CallOptions, CallTokens, EmitPart
 from cluster.serving.deadline import sleep_before_retry
@@ -173,11 +172,6 @@ class Service:
             query.transforms,
             [item.group for item in query.items],
         )
-
-    def check_unseen_media(self, query: ScoreQuery, results: Sequence[Score | RewardError]) -> str:
-        """Return a warning, or "", about rewards for media that is only a placeholder."""
-        scores = list_placeholder_scores(query.samples, results)
-        return describe_unseen_media(self.scorer.plan, scores) if scores else ""
 
     async def process_valid_items(
         self,

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from cluster.data.judge_input import JudgeInput
-from cluster.data.placeholders import NO_PIXELS, has_lost_images
+from cluster.data.placeholders import NO_PIXELS, has_lost_media
 from cluster.data.results import require_reward
 from cluster.data.turns import EncodedTurns, encode_samples
 from cluster.engine.encoding.encoder import ChatEncoder
@@ -117,8 +117,9 @@ class WindowScorer:
             may_be_rejected = tokens.limit is not None and not options.wait
             encode = _encode_once if may_be_rejected else _encode
             encoded = await encode(encoder, pending, options, count)
-            if options.bypasses_rewards and self.encoder.sees_images:
-                lost = [i for i, sample in pending.items() if has_lost_images(sample)]
+            if options.bypasses_rewards:
+                sees = self.encoder.sees_images
+                lost = [i for i, sample in pending.items() if has_lost_media(sample, sees)]
                 encoded |= {i: IncompleteInput(NO_PIXELS) for i in lost}
             rejected = {i: e for i, e in encoded.items() if isinstance(e, RewardError)}
             if rejected and not await self.encoder.is_current(encoder, deadline):

@@ -10,8 +10,9 @@ from cluster.data.sample import Sample
 from cluster.data.turns import encode_samples
 from cluster.engine.checkpoint import locate
 from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.errors import TooLong
-from cluster.types import ChatWithTools
+from cluster.engine.offline import OfflineScorer
+from cluster.errors import IncompleteInput, TooLong
+from cluster.types import ChatWithTools, Score
 
 PAD = "<|image_pad|>"
 RUN = PAD * 3
@@ -130,3 +131,10 @@ def test_a_model_that_knows_the_pad_reads_its_own_text_with_that_token():
     text = tokenizer.apply_chat_template([user(show(RUN)), answer("A cat.")], tokenize=False)
 
     assert encode(encoder, text) == encode_plainly(tokenizer, [user(show(PAD)), answer("A cat.")])
+
+
+def test_a_scorer_without_a_media_setting_refuses_the_pad_of_a_prompt():
+    scorer = OfflineScorer.load(EngineConfig(model="tiny", numerics="reference"))
+    lost, scored = scorer.score([(f"{PAD}What is it?", "Red."), ("What is <image>?", PAD)])
+    assert isinstance(lost, IncompleteInput)
+    assert isinstance(scored, Score)

@@ -25,7 +25,6 @@ from cluster.data.results import Failed, catch_invalid, select_rewards
 from cluster.data.reward_log import RewardLog
 from cluster.data.text.frames import begins_templated
 from cluster.errors import InvalidInput, NotReady, RewardError
-from cluster.rewards.media import log_unseen_media
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.http.api_keys import Credentials, require_key
 from cluster.serving.http.dialects.endpoint import (
@@ -180,7 +179,6 @@ async def handle_dialect_request(
     )
     results = await service.score(query)
     _refuse_images(service.scorer.plan, query.samples, results)
-    log_unseen_media(service.check_unseen_media(query, results))  # These APIs have no warnings.
     rewards = _extract_rewards(results, service.config.reward_for_failed, service.breaker)
     if n_failed := sum(isinstance(result, RewardError) for result in results):
         service.metrics.record_substitutions("reward", n_failed)
