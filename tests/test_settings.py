@@ -1,7 +1,7 @@
 """The printed configs, the flags and the docs are all derived from the config classes."""
 
 import re
-from dataclasses import FrozenInstanceError, fields, is_dataclass
+from dataclasses import FrozenInstanceError, fields, is_dataclass, replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,7 +13,8 @@ from cluster import EngineConfig
 from cluster.cli import main
 from cluster.cli.config import CONFIGS, config_class
 from cluster.config.given import is_given
-from cluster.config.loader import config_fields, load_yaml, markdown_table, parse_config
+from cluster.config.loader import config_fields, load_yaml, markdown_table, parse_config, read_yaml
+from cluster.errors import ConfigError
 from cluster.rlhf.config import LoraSettings, PpoRun, TrainConfig
 from cluster.rlhf.default_rates import get_pretrained_rate
 from cluster.rlhf.training import run as training
@@ -50,6 +51,7 @@ def test_the_printed_config_is_the_default_with_every_key_explained(tmp_path, na
             iter_reward_apps(load_config_file(path)) for path in (file, LOCAL)
         )
         values = app.args
+        default = replace(default, engine=replace(default.engine, model="tiny"))  # in user_config
     assert meaning_of(parse_config(cls, values)) == meaning_of(default)
     assert list(values) == [field.name for field in fields(cls) if is_given(default, field.name)]
     assert all(field.help for field in config_fields(cls))
@@ -129,19 +131,26 @@ def test_a_renamed_key_is_accepted_with_a_warning():
 
 
 @pytest.mark.parametrize(
-    ("text", "remedy"),
+    ("text", "expected"),
     [
-        ("kwargs: {tolerance: 1e-6}", "1.0e-6"),
-        ("kwargs: {a: {tolerance: [1.5E3]}}", "1.0e-6"),
-        ("options: {tolerance: 1e-6}", "1.0e-6"),
-        ("kwargs: {tolerance: no}", "true or false"),
-        ("kwargs: {a: '1e-6', b: 1.0e-6, c: 'no', d: false, no: e}", None),
-        ("{lr: 1e-6, revision: 12e4567}", None),
+        ("kwargs: {tol: 1e-6, strict: false}", {"kwargs": {"tol": 1e-6, "strict": False}}),
+        ("a: {options: {b: [{c: -2.5E3}]}}", {"a": {"options": {"b": [{"c": -2500.0}]}}}),
+        ("kwargs: {a: '1e-6', b: 'no', no: x}", {"kwargs": {"a": "1e-6", "b": "no", "no": "x"}}),
+        ("{a: &a {b: 1e3}, kwargs: {<<: *a}}", {"a": {"b": 1000.0}, "kwargs": {"b": 1000.0}}),
+        ("{revision: 12e4567, choice: no}", {"revision": "12e4567", "choice": "no"}),
     ],
 )
-def test_an_untyped_value_that_unexpectedly_is_text_gets_a_warning(caplog, text, remedy):
-    load_yaml(text)
-    assert ["tolerance" in m and remedy in m for m in caplog.messages] == [True] * bool(remedy)
+def test_an_untyped_value_with_an_exponent_is_a_number(text, expected):
+    assert load_yaml(text) == expected
+
+
+@pytest.mark.parametrize("value", ["no", "Yes", "[off]"])
+def test_an_untyped_value_that_may_be_a_boolean_is_refused(tmp_path, value):
+    path = tmp_path / "rewards.yaml"
+    path.write_text(f"kwargs:\n  strict: {value}")
+
+    with pytest.raises(ConfigError, match=r"line 2: .* kwargs.strict .* true or false, or quote"):
+        read_yaml(path)
 
 
 def test_a_config_is_frozen():

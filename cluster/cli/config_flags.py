@@ -176,8 +176,8 @@ class SettingType(AnyParamType):
             return value
         try:
             return load_yaml(value)
-        except yaml.YAMLError:
-            self.fail(f"{value!r} is not valid YAML", param, ctx)
+        except yaml.YAMLError as error:
+            self.fail(f"{value!r} is not valid YAML: {error}", param, ctx)
 
 
 def setting_option(field: ConfigField, short: str | None) -> Callable[[F], F]:

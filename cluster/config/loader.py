@@ -341,11 +341,11 @@ def load_yaml(text: str | bytes) -> Any:
 
     As in YAML 1.2, only `true` and `false` are booleans, because `no` is a valid choice of some
     settings. `010` and `1:30` stay strings instead of becoming 8 and 90. Pydantic converts strings
-    where a setting has another type.
+    where a setting has another type, and `resolve_untyped_values` where it has none.
     """
     import yaml
 
-    from cluster.config.untyped_values import UNTYPED_SETTINGS, warn_about_text
+    from cluster.config.untyped_values import resolve_untyped_values
 
     class Loader(yaml.SafeLoader):
         yaml_implicit_resolvers = {  # noqa: RUF012
@@ -353,9 +353,13 @@ def load_yaml(text: str | bytes) -> Any:
             for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
         }
 
+        def construct_document(self, node: yaml.Node) -> Any:
+            resolve_untyped_values(node)
+            return super().construct_document(node)
+
         def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
             seen: set[Any] = set()
-            for key_node, value_node in node.value:
+            for key_node, _ in node.value:
                 if key_node.tag == "tag:yaml.org,2002:merge":
                     continue  # Explicit keys may override merged ones.
                 key = self.construct_object(key_node, deep=True)
@@ -364,8 +368,6 @@ def load_yaml(text: str | bytes) -> Any:
                     problem = f"{where}: duplicate key {key!r}"
                     raise yaml.constructor.ConstructorError(problem=problem)
                 seen |= {key} if isinstance(key, Hashable) else set()
-                if key in UNTYPED_SETTINGS:
-                    warn_about_text(value_node, key)
             return super().construct_mapping(node, deep)
 
     booleans = re.compile("(?:true|True|TRUE|false|False|FALSE)$")

@@ -1,43 +1,47 @@
-"""Warnings about YAML values that look like numbers or booleans, but are passed on as text.
+"""Reads the numbers and booleans of YAML settings that have no declared types.
 
-Pydantic converts such a value for a typed setting. Nothing does so for a function's `kwargs`.
+Pydantic converts the texts `1e-6` and `no` for a typed setting. Nothing does so for a function's
+`kwargs`.
 """
 
 from __future__ import annotations
 
-import logging
 import re
-from functools import cache
 
 import yaml
 
-logger = logging.getLogger(__name__)
-
 UNTYPED_SETTINGS = ("kwargs", "options")
-_REMEDIES = {
-    r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+": (
-        "For a number, write a decimal point and the exponent's sign, as in 1.0e-6"
-    ),
-    r"(?i)yes|no|on|off": "For a boolean, write true or false",
-}
+_EXPONENT = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+")
+_BOOLEAN_WORD = re.compile(r"(?i)yes|no|on|off")
 
 
-def warn_about_text(node: yaml.Node, path: str, parents: tuple[yaml.Node, ...] = ()) -> None:
-    """Warn about each such value without quotes in the setting `path`, at any depth."""
+def resolve_untyped_values(
+    node: yaml.Node, path: str = "", parents: tuple[yaml.Node, ...] = ()
+) -> None:
+    """Tag the numbers in a document's untyped settings. `path` is empty outside of those.
+
+    Raises:
+        yaml.YAMLError: A value there may mean a boolean or a text.
+    """
     if node in parents:  # An alias can refer to its own parent.
         return
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
-            warn_about_text(value, f"{path}.{key.value}", (*parents, node))
+            is_untyped = path or key.value in UNTYPED_SETTINGS
+            inner = f"{path}.{key.value}".lstrip(".") if is_untyped else ""
+            resolve_untyped_values(value, inner, (*parents, node))
     elif isinstance(node, yaml.SequenceNode):
         for value in node.value:
-            warn_about_text(value, path, (*parents, node))
-    elif isinstance(node, yaml.ScalarNode) and node.tag.endswith(":str") and not node.style:
-        for pattern, remedy in _REMEDIES.items():
-            if re.fullmatch(pattern, node.value):
-                _warn_once(path, remedy)
+            resolve_untyped_values(value, path, (*parents, node))
+    elif path and isinstance(node, yaml.ScalarNode) and not node.style:
+        _resolve_text(node, path)
 
 
-@cache
-def _warn_once(path: str, remedy: str) -> None:
-    logger.warning("YAML reads %s as text. %s. To keep the text, quote it.", path, remedy)
+def _resolve_text(node: yaml.Node, path: str) -> None:
+    if _EXPONENT.fullmatch(node.value):
+        node.tag = "tag:yaml.org,2002:float"
+    elif _BOOLEAN_WORD.fullmatch(node.value):
+        raise yaml.YAMLError(
+            f"line {node.start_mark.line + 1}: `{node.value}` in {path} may be a boolean or a "
+            "text; write true or false, or quote it"
+        )
