@@ -8,7 +8,6 @@ from support.groups import read_lines, write_lines
 from support.layouts import BAD, GOOD, MIXES, NEW_PROMPT, PROMPT, SHAPES, edit, make_layouts
 
 from cluster.cli import main
-from cluster.data.files import scored_columns
 from cluster.data.files.jsonl import row_writer, to_json_line
 from cluster.rlhf.training.pairs import training_query
 
@@ -22,7 +21,6 @@ SCORE = "score in --model tiny --out"
 @pytest.fixture(autouse=True)
 def _in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    scored_columns._warn_once.cache_clear()
 
 
 def run(command, rows=None, status=0):
@@ -73,16 +71,17 @@ def test_no_decoy_is_read_after_annotate(ray_cluster, shape):
 
 @pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
 @pytest.mark.parametrize("shape", SHAPES)
-def test_columns_that_are_added_after_scoring_win(shape, suffix, caplog):
+def test_added_columns_replace_scored_ones_that_are_gone(shape, suffix):
     rows, columns = make_layouts(shape)
     named = ",".join(map("=".join, columns.items()))
     run(f"{SCORE} in --columns {named}", rows)
     is_single = len(rows) > len(MIXES)
     names = ["response", "completion"] if is_single else ["responses", "completions", "generations"]
     rows = read_lines(Path("in"))
+    gone = {"problem": None, "code": None}
     is_edited = [row["task"] % 4 > 0 for row in rows]  # In a table, the others get nulls.
     rows = [
-        edit(row, next(name for name in names if name not in row)) if edited else row
+        edit(row, next(name for name in names if name not in row)) | gone if edited else row
         for row, edited in zip(rows, is_edited, strict=True)
     ]
     source = f"edited.{suffix}"
@@ -93,17 +92,12 @@ def test_columns_that_are_added_after_scoring_win(shape, suffix, caplog):
     scored = [PROMPT, GOOD]
     expected = [edited if task % 4 else scored for task in range(len(MIXES))]
     assert list_best(f"select {source} out {groups}") == expected
-    [warning] = [line for line in caplog.messages if f"`{names[0]}`" in line]
-    assert "`code`" in warning
-    assert warning.endswith(f"--columns {[*columns][1]}=code")
     run(f"pairs {source} out {groups}")
     assert [row["chosen"][0]["content"] for row in read_lines(Path("out"))] == [
         best for _, best in expected
     ]
     run(f"rescore {source} again.jsonl --model tiny")
     assert list_best(f"select again.jsonl out {groups}") == expected
-    if is_single:
-        assert list_best(f"select {source} out {groups} --columns {named}") == [scored] * len(MIXES)
 
 
 @pytest.fixture
@@ -113,30 +107,45 @@ def scored():
     return read_lines(Path("in"))[0]
 
 
+@pytest.mark.parametrize("command", ["select", "pairs", "rescore --model tiny"])
+@pytest.mark.parametrize(
+    ("added", "options"),
+    [
+        ({"responses": [GOOD, BAD]}, "responses=code or --columns responses=responses"),
+        ({"question": NEW_PROMPT}, "prompt=problem or --columns prompt=question"),
+    ],
+)
+def test_an_added_column_with_other_texts_is_refused(scored, command, added, options):
+    assert f"--columns {options}" in run(f"{command} in out", [scored | added], status=2)
+
+
+def test_the_user_says_which_column_the_rewards_belong_to(scored):
+    rows = [scored | {"responses": ["a", "b"]}]
+
+    assert list_best("select in out --columns responses=code", rows) == [[PROMPT, GOOD]]
+    assert list_best("select in out --columns responses=responses") == [[PROMPT, "b"]]
+
+
 @pytest.mark.parametrize(
     "added",
     [
         {"responses": [BAD, GOOD], "prompt": PROMPT},
+        {"prompt": [USER]},
         {"responses": None, "prompt": None},
         {"input": "", "prompt": []},
         {"response": BAD, "messages": [USER, REPLY | {"content": BAD}]},
         {"answer": "x", "answers": ["x", "y"], "output": ["x", "y"]},
     ],
 )
-def test_copies_nulls_and_other_additions_change_nothing(scored, added, caplog):
+def test_copies_nulls_and_other_additions_change_nothing(scored, added):
     assert list_best("select in out", [scored | added]) == [[PROMPT, GOOD]]
-    assert not caplog.messages
 
 
 @pytest.mark.parametrize("name", ["prediction", "Predictions", "predict"])
-def test_added_predictions_replace_the_responses_only_on_request(scored, name, caplog):
+def test_added_predictions_replace_the_responses_only_on_request(scored, name):
     rows = [scored | {name: ["2", "3"]}]
 
     assert list_best("select in out", rows) == [[PROMPT, GOOD]]
-    [warning] = caplog.messages
-    assert "Reading `code`" in warning
-    assert warning.endswith(f"--columns responses={name}")
-
     assert list_best(f"select in out --columns responses={name}") == [[PROMPT, "3"]]
 
 
@@ -144,7 +153,8 @@ def test_predictions_hide_neither_another_edit_nor_renamed_responses(scored):
     edited = scored | {"predictions": ["2", "3"], "completion": ["a", "b"]}
     renamed = {"predictions" if key == "code" else key: cell for key, cell in scored.items()}
 
-    assert list_best("select in out", [edited, renamed]) == [[PROMPT, "b"], [PROMPT, GOOD]]
+    assert "`completion` was added" in run("select in out", [edited], status=2)
+    assert list_best("select in out", [renamed]) == [[PROMPT, GOOD]]
 
 
 @pytest.mark.parametrize("emptied", [None, []])
@@ -170,12 +180,13 @@ def test_an_added_prediction_does_not_replace_a_single_response(field):
 def test_a_program_may_filter_rename_and_rebuild(scored):
     system = {"role": "system", "content": "Be brief."}
     renamed = {key: cell for key, cell in scored.items() if key not in ("problem", "code")}
+    without_prompt = renamed | {"code": scored["code"]}
     rows = [
-        scored | {"responses": [BAD], "rewards": [1.0]},
+        renamed | {"prompt": PROMPT, "responses": [BAD], "rewards": [1.0]},
         renamed | {"question": PROMPT, "completions": [BAD, GOOD]},
-        scored | {"prompt": [system, USER]},
-        scored | {"messages": [system, USER]},
-        scored | {"instruction": "Answer.", "input": PROMPT},
+        without_prompt | {"prompt": [system, USER]},
+        without_prompt | {"messages": [system, USER]},
+        without_prompt | {"instruction": "Answer.", "input": PROMPT},
     ]
 
     assert list_best("select in out", rows) == [
@@ -187,29 +198,36 @@ def test_a_program_may_filter_rename_and_rebuild(scored):
     ]
 
 
-def test_a_whole_chat_that_is_added_replaces_a_single_response():
+def test_a_whole_chat_that_is_added_replaces_a_single_response_on_request():
     rows = [{"task": 1, "problem": PROMPT, "code": text} for text in (BAD, GOOD)]
     run(f"{SCORE} in --columns prompt=problem,response=code", rows)
     rows = [
         row | {"messages": [USER, REPLY | {"content": row["code"].upper()}]}
         for row in read_lines(Path("in"))
     ]
-    assert list_best("select in out --groups task", rows) == [[PROMPT, GOOD.upper()]]
-    assert list_best("select in out --groups task --columns response=code") == [[PROMPT, GOOD]]
+    select = "select in out --groups task"
+    assert "--columns messages=messages" in run(select, rows, status=2)
+    assert list_best(f"{select} --columns messages=messages") == [[PROMPT, GOOD.upper()]]
+    assert list_best(f"{select} --columns response=code") == [[PROMPT, GOOD]]
+
+    copies = [row | {"messages": [USER, REPLY | {"content": row["code"]}]} for row in rows]
+    assert list_best(select, copies) == [[PROMPT, GOOD]]
 
 
-def test_a_prompt_and_response_that_are_added_replace_a_scored_chat():
+def test_a_prompt_and_response_that_are_added_replace_a_scored_chat_on_request():
     rows = [{"task": 1, "chat": [USER, REPLY | {"content": text}]} for text in (BAD, GOOD)]
     run(f"{SCORE} in --columns messages=chat", rows)
     rows = [
         row | {"prompt": PROMPT, "response": row["chat"][1]["content"].upper()}
         for row in read_lines(Path("in"))
     ]
-    assert list_best("select in out --groups task", rows) == [[PROMPT, GOOD.upper()]]
-    assert list_best("select in out --groups task --columns messages=chat") == [[PROMPT, GOOD]]
+    select = "select in out --groups task"
+    assert "--columns response=response" in run(select, rows, status=2)
+    assert list_best(f"{select} --columns response=response") == [[PROMPT, GOOD.upper()]]
+    assert list_best(f"{select} --columns messages=chat") == [[PROMPT, GOOD]]
 
 
-def test_only_a_real_edit_replaces_a_scored_chat():
+def test_only_a_real_edit_rivals_a_scored_chat():
     system = {"role": "system", "content": "Be brief."}
     given = {"task": 1, "chat": [system, USER, REPLY]}
     run(f"{SCORE} in --columns messages=chat", [given, given | {"prompt": PROMPT}])
@@ -218,32 +236,33 @@ def test_only_a_real_edit_replaces_a_scored_chat():
     for added in ({"prompt": PROMPT, "response": GOOD}, {"input": "", "response": "new"}):
         assert list_best("select in out --groups task", [plain | added]) == whole
     edited = with_prompt | {"response": "new"}
-    assert list_best("select in out --groups task", [edited]) == [[PROMPT, "new"]]
+    assert "`response` was added" in run("select in out --groups task", [edited], status=2)
 
 
 def test_a_relabelled_pair_keeps_its_sides():
     run(f"{SCORE} in --columns chosen=a,rejected=b", [{"prompt": PROMPT, "a": BAD, "b": GOOD}])
     [row] = read_lines(Path("in"))
     rewards = {"chosen_reward": row["rejected_reward"], "rejected_reward": row["chosen_reward"]}
-    said = run("rescore in - --model tiny", [row | rewards | {"chosen": GOOD, "rejected": BAD}])
+    relabelled = row | rewards | {"chosen": GOOD, "rejected": BAD}
+    assert "`chosen` was added" in run("rescore in - --model tiny", [relabelled], status=2)
+    said = run("rescore in - --model tiny --columns chosen=chosen,rejected=rejected")
     assert "2 of 2 responses got the same reward" in said
 
 
-def test_a_row_of_0_8_0_keeps_its_result_with_a_warning(scored, caplog):
+def test_a_row_of_0_8_0_follows_its_record(scored):
     del scored["scored_columns"]["present"]
     rows = [scored | {"responses": [BAD.upper(), GOOD.upper()]}] * 2
     assert list_best("select in out", rows) == [[PROMPT, GOOD]] * 2
     run("rescore in again.jsonl --model tiny")
     assert list_best("select again.jsonl out") == [[PROMPT, GOOD]] * 2
-    [warning] = caplog.messages
-    assert "Reading `code`" in warning
-    assert warning.endswith("pass --columns responses=responses")
     assert list_best("select in out --columns responses=responses") == [[PROMPT, GOOD.upper()]] * 2
 
 
 def test_an_edit_outlives_the_scoring_of_another_column(scored):
     run(f"{SCORE} in --columns response=greedy", [edit(scored, "responses") | {"greedy": "z"}])
-    assert list_best("select in out") == [[NEW_PROMPT, GOOD.upper()]]
+    assert "was added after scoring" in run("select in out", status=2)
+    named = "--columns prompt=question,responses=responses"
+    assert list_best(f"select in out {named}") == [[NEW_PROMPT, GOOD.upper()]]
 
 
 def test_files_with_different_columns_can_be_joined():

@@ -19,6 +19,8 @@ const GENERATION = /^((model|llm|generated|predicted|raw)_)?(response|completion
 /** The reward columns of each format, by their key in `scored_columns`. @type {Record<string, RegExp>} */
 const FORMATS = { rewards: /^(\w+_)?rewards$/, chosen_reward: /^(chosen|rejected)_/, reward: /^(other_|transformed_)?reward$/ };
 const UNKNOWN = "(The scored column is unknown. Score the file again with --columns.)";
+/** Stands for the scored column if an added one has other texts. */
+const RIVALLED = "\0";
 
 /** Return a row with its scored texts under the standard names, and without rival columns. @param {any} row */
 export function standardRow(row) {
@@ -37,7 +39,7 @@ export function standardRow(row) {
 }
 
 /**
- * Replace each scored column by a standard one that was added later, as added_columns.py does.
+ * Replace each scored column that is gone by a standard one that was added later, as scored_columns.py does.
  * @param {any} row @param {string} key @param {Record<string, string | null>} scored @param {string | null} present
  */
 function withEdits(row, key, scored, present) {
@@ -48,18 +50,27 @@ function withEdits(row, key, scored, present) {
   for (const field of Object.keys(scored).filter((name) => scored[name])) {
     const isTakenApart = field === "messages" && key === "reward" && isRewritten(row, parsed(row[scored[field] ?? ""]));
     const names = isTakenApart ? [...CHATS, ...namesOf("response", key)] : namesOf(field, key);
-    const isKept = Object.keys(row).some((name) => name.toLowerCase() === scored[field]?.toLowerCase() && !isCleared(row[name]));
-    const certain = names.filter((name) => !(isKept && EXTRACTED.includes(name)));
+    const kept = Object.keys(row).find((name) => name.toLowerCase() === scored[field]?.toLowerCase() && !isCleared(row[name]));
+    const certain = names.filter((name) => !(kept && EXTRACTED.includes(name)));
     const columns = certain.flatMap((name) => added.filter((each) => each.toLowerCase() === name));
     const edit = columns.find((name) => canSupply(row[name], name.toLowerCase(), field, key));
     if (!edit) continue;
-    delete named[field];
     const isChat = CHATS.includes(edit.toLowerCase());
-    if (field.startsWith("response") && isChat) named.messages = edit;
+    const isWholeChat = field.startsWith("response") && isChat;
+    const cell = parsed(row[edit]);
+    if (kept && textOf(isWholeChat ? cell.at(-1) : cell) === textOf(parsed(row[kept]))) continue;
+    delete named[field];
+    if (kept) named[field === "messages" ? "response" : field] = RIVALLED;
+    else if (isWholeChat) named.messages = edit;
     else if (field === "messages" && !isChat) named.response = edit;
     else named[field] = edit;
   }
   return named;
+}
+
+/** Return the texts of a cell, without the roles of its messages. @param {any} cell @returns {string} */
+function textOf(cell) {
+  return Array.isArray(cell) ? cell.map(textOf).join("\0") : JSON.stringify(cell?.content ?? cell);
 }
 
 /** Return whether the row has a prompt, and a response that is not the chat's own. @param {any} row @param {any} chat */
@@ -95,6 +106,7 @@ function fieldsOf(row, named) {
   for (const source of Object.values(named)) if (source) delete fields[source.toLowerCase()];
   for (const [name, source] of Object.entries(named)) {
     if (source === "") delete fields[name];
+    else if (source === RIVALLED) fields[name] = UNKNOWN;
     else if (source) fields[name] = row[source] ?? row[name] ?? UNKNOWN;
   }
   return fields;

@@ -61,6 +61,17 @@ def may_hold_extracted_answers(name: str) -> bool:
     return normalize_name(name) in _MAYBE_EXTRACTED
 
 
+def is_copy(row: Mapping[str, Any], added: str, scored: str, field: str) -> bool:
+    """Return whether an added column has the texts of a scored one, perhaps as messages."""
+    cell = catch_invalid(deserialize, row[added])
+    original = catch_invalid(deserialize, row[scored])
+    if field in RESPONSE_FIELDS and is_chat_column(added) and isinstance(cell, list):
+        cell = cell[-1:]
+    if is_text_list(cell) and is_text_list(original):
+        return bool(cell == original)
+    return row[added] == row[scored] or flatten_text(cell) == flatten_text(original)
+
+
 def is_chat_column(name: str) -> bool:
     return normalize_name(name) in NAMES["messages"]
 

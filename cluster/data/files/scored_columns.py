@@ -6,30 +6,27 @@ entry per reward column, because a row may keep its `rewards` when a later run a
     "scored_columns": {"rewards": {"responses": "code"}, "present": {"rewards": "prompt,system"}}
 
 `present` lists the standard columns that the row had when it was scored. Any other is the user's
-edit, and replaces the scored column, unless it may hold extracted answers. The records of 0.8.0
-lack that list. If the record has an entry of an earlier run, `latest` names the last run's reward
-column.
+edit. It replaces a scored column that is gone. Beside one with other texts, it leaves open which
+the rewards belong to, unless it may hold extracted answers. The records of 0.8.0 lack that list. If
+the record has an entry of an earlier run, `latest` names the last run's reward column.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any
 
 from cluster.data.files.added_columns import (
     RESPONSE_FIELDS,
     find_added_columns,
     is_chat_column,
+    is_copy,
     list_standard_columns,
     may_hold_extracted_answers,
 )
 from cluster.data.files.columns import Columns, column, normalize_name
 from cluster.data.serialized import deserialize
-from cluster.errors import InvalidInput, escape_controls
-
-logger = logging.getLogger(__name__)
+from cluster.errors import InvalidInput
 
 RECORD_COLUMN = "scored_columns"
 _KEYS = ("rewards", "reward", "chosen_reward")
@@ -78,10 +75,11 @@ def reject_other_response(row: Mapping[str, Any], key: str, named: Columns) -> N
 def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns | None) -> Columns:
     """Return the columns to which the rewards in `key` belong, or the latest ones if it is None.
 
-    The caller's `named` columns take precedence over the user's edits, and those over the record.
+    The caller's `named` columns take precedence over the record.
 
     Raises:
         InvalidInput: `key` is the user's own column, which may or may not derive from the rewards.
+            Or a column that was added after scoring differs from the scored one.
     """
     record = read_record(row)
     has_target = key is not None and row.get(key, column(row, key)) is not None
@@ -101,7 +99,7 @@ def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns 
         )
     if key not in record:
         return dict(named)
-    return {**_follow_record(row, key, record[key], replaced), **named}
+    return {**_follow_record(row, key, record[key], replaced, named), **named}
 
 
 def _is_cleared(cell: object) -> bool:
@@ -110,28 +108,25 @@ def _is_cleared(cell: object) -> bool:
 
 
 def _follow_record(
-    row: Mapping[str, Any], key: str, recorded: Columns, replaced: set[str]
+    row: Mapping[str, Any], key: str, recorded: Columns, replaced: set[str], named: Columns
 ) -> dict[str, str]:
     """Return the column of each recorded field, except those in `replaced`."""
-    edits = _find_edits(row, key, recorded)
-    has_present = key in _read_present(row)
+    edits = _find_edits(row, key, recorded) if key in _read_present(row) else {}
     found: dict[str, str] = {}
     for field, recorded_source in recorded.items():
         if field in replaced:
             continue
         source = _find_column(row, recorded_source)
         added = edits.get(field, [])
-        # Without the scored column, such a name is what the user has renamed it to.
-        is_kept = not _is_cleared(row.get(source))
-        certain = [name for name in added if not (is_kept and may_hold_extracted_answers(name))]
-        edits_win = has_present and bool(certain)
-        if edits_win:
-            added = certain
-        if added and source in row and row[added[0]] != row[source]:
-            _warn_once(field, source, added[0], edits_win)
+        if not _is_cleared(row.get(source)):
+            added = [name for name in added if not may_hold_extracted_answers(name)]
+            is_named = any(name in named.values() for name in added)
+            if not is_named:
+                _reject_rivals(row, field, source, added)
+                added = []
         standard = RESPONSE_FIELDS if field in RESPONSE_FIELDS else {field}
         was_renamed = source and source not in row and not standard.isdisjoint(row)
-        if edits_win:
+        if added:
             found |= _name_edit(field, added)
         elif not was_renamed:
             found[field] = source
@@ -162,19 +157,16 @@ def _find_column(row: Mapping[str, Any], source: str) -> str:
     return next((key for key in row if normalize_name(key) == normalize_name(source)), source)
 
 
-@lru_cache(maxsize=256)
-def _warn_once(field: str, scored: str, standard: str, edits_win: bool) -> None:
-    if edits_win:
-        finding = f"`{standard}` was added after scoring, and differs from the scored `{scored}`"
-        used = standard
-        option = f"{field}={scored}"
-    else:
-        finding = f"`{standard}` differs from the scored `{scored}`, and may be a later edit"
-        used = scored
-        [name] = _name_edit(field, [standard])
-        option = f"{name}={standard}"
-    remedy = f"if the rewards belong to the other, pass --columns {option}"
-    logger.warning(escape_controls(f"{finding}. Reading `{used}`; {remedy}"))
+def _reject_rivals(row: Mapping[str, Any], field: str, scored: str, added: list[str]) -> None:
+    """Raise InvalidInput if the first added column is no copy of the scored one."""
+    if not added or is_copy(row, added[0], scored, field):
+        return
+    [rival_field] = _name_edit(field, added[:1])
+    raise InvalidInput(
+        f"`{added[0]}` was added after scoring, and differs from the scored `{scored}`; name the "
+        f"one that the rewards belong to, with --columns {field}={scored} or "
+        f"--columns {rival_field}={added[0]}"
+    )
 
 
 def _write_record(

@@ -34,12 +34,25 @@ def test_no_decoy_is_shown(page, explore, tmp_path, shape):
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_columns_that_are_added_after_scoring_are_shown(page, explore, tmp_path, shape):
+def test_added_columns_are_shown_only_if_the_scored_ones_are_gone(page, explore, tmp_path, shape):
     rows = score(tmp_path, *make_layouts(shape))
     name = "generations" if "rewards" in rows[0] else "generation"
     rows = [edit(row, name) for row in rows]
     expected = [[NEW_PROMPT, row[name] if "rewards" in row else [row[name]]] for row in rows]
-    assert page.evaluate(READ_TEXTS, rows) == expected
+    moved = [row | {"problem": None, "code": None} for row in rows]
+
+    assert page.evaluate(READ_TEXTS, moved) == expected
+    for prompt, responses in page.evaluate(READ_TEXTS, rows):
+        assert all("--columns" in text for text in (prompt, *responses))
+
+
+def test_a_copy_leaves_the_scored_columns_known(page, explore, tmp_path):
+    columns = {"prompt": "problem", "responses": "code"}
+    [row] = score(tmp_path, [{"problem": PROMPT, "code": [BAD, GOOD]}], columns)
+
+    copied = row | {"prompt": [USER], "responses": row["code"]}
+
+    assert page.evaluate(READ_TEXTS, [copied]) == [[PROMPT, [BAD, GOOD]]]
 
 
 def test_added_predictions_are_not_shown_as_the_responses(page, explore, tmp_path):
