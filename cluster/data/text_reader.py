@@ -19,7 +19,12 @@ from cluster.data.conversation import append_response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, ToolUse
 from cluster.data.text import frames
-from cluster.data.text.generation import continue_turn, find_plain_prefill, strip_empty_reasoning
+from cluster.data.text.generation import (
+    GenerationFormat,
+    continue_turn,
+    find_plain_prefill,
+    strip_empty_reasoning,
+)
 from cluster.data.text.template_parser import ParsedPrompt, TemplateParser
 from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools, ForeignTemplate, Message
@@ -35,6 +40,7 @@ _HEADER_PIECE = re.compile(r"<[^<>]{1,40}>|\w{1,20}|\s{1,4}|:")
 _ROLES = ("system", "user", "assistant")
 _SMOLLM3_HEADER = "<|im_start|>system\n## Metadata\n\nKnowledge Cutoff Date: "
 """SmolLM3 has Qwen's markers, but leaves this turn open."""
+_ANY_ENDING = GenerationFormat((*frames.ANY_GENERATION.stops, *frames.PADDING_TOKENS))
 SET_POLICY = "set `policy` to the policy's Hub name or folder (engine.policy in a service)"
 
 
@@ -180,8 +186,8 @@ class TextReader:
             raise _build_policy_error(text)
         if marker:
             raise _build_unknown_error(marker)
-        if own and text.endswith((*frames.PADDING_TOKENS, *frames.ANY_GENERATION.stops)):
-            _warn_about_unread_text()
+        if own and (stop := _find_foreign_stop(own, text)):
+            raise _build_stop_error(stop)
         return Reading(text)
 
     def _parse_variant(self, text: str, has_response: bool = False) -> _Prompt | None:
@@ -227,14 +233,11 @@ def _warn_about_variant(frame: str) -> None:
     )
 
 
-@cache
-def _warn_about_unread_text() -> None:
-    logger.warning(
-        "A text ends with a policy's stop token, but no known template wrote it, so it is scored "
-        "as it was sent, without the model's chat template. If it is a chat, train with the "
-        "policy's own template and %s, or send messages.",
-        SET_POLICY,
-    )
+def _find_foreign_stop(own: TemplateParser, text: str) -> str | None:
+    """Return the stop or padding token of another model with which `text` ends, if any."""
+    ending = text[len(_ANY_ENDING.strip_stops(text)) :]
+    stops = (stop for stop in _ANY_ENDING.stops if stop in ending)
+    return next((stop for stop in stops if not own.has_token(stop)), None)
 
 
 def _has_only_own(own: TemplateParser, text: str) -> bool:
@@ -276,6 +279,15 @@ def _build_unknown_error(marker: str | None) -> InvalidInput:
         f"cannot be read back into messages reliably; {SET_POLICY}, send messages, or set "
         "`engine.retemplate: never` to score every text as it was sent"
     )
+
+
+def _build_stop_error(stop: str) -> InvalidInput:
+    """The sample is blamed, because a policy can spell the token at the end of any text."""
+    return InvalidInput(
+        f"the text ends with another model's stop token {stop}, but no known chat template wrote "
+        f"it; {SET_POLICY}, send messages, or set `engine.retemplate: never` to score every text "
+        "as it was sent"
+    ).blame_sample()
 
 
 def _build_policy_error(text: str) -> InvalidInput:

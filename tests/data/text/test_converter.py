@@ -525,10 +525,12 @@ def test_stop_tokens_come_from_the_generation_config(tmp_path):
 
 def test_the_policy_is_part_of_the_fingerprint_and_must_exist(tmp_path):
     make_tokenizer("qwen3").save_pretrained(tmp_path)
-    encoders = [ChatEncoder.load(EngineConfig(policy=one)) for one in (None, str(tmp_path))]
+    encoders = [
+        ChatEncoder.load(EngineConfig(model="tiny", policy=one)) for one in (None, str(tmp_path))
+    ]
     assert encoders[0].fingerprint != encoders[1].fingerprint
     with pytest.raises(ConfigError, match="cannot find `policy`"):
-        ChatEncoder.load(EngineConfig(policy=str(tmp_path / "missing")))
+        ChatEncoder.load(EngineConfig(model="tiny", policy=str(tmp_path / "missing")))
 
 
 PIECES = ["<|im_start|>", "<|im_end|>", "user\n", "assistant\n", "system\n", "\n", "a", "<think>"]

@@ -79,10 +79,20 @@ def test_a_response_cannot_add_turns_in_plain_words():
 
 def test_a_reading_without_the_policys_template_warns_once(caplog):
     text_reader._warn_about_variant.cache_clear()
-    text_reader._warn_about_unread_text.cache_clear()
     converter = Converter(policy_parser("llama3_1"), own_parser("qwen3"))
-    for text in [*RECORD["texts"]["llama3 llama3_1"].values(), "Q: Hi\nA: Yes</s>", "Q: A</s>"]:
+    for text in RECORD["texts"]["llama3 llama3_1"].values():
         converter.read(text)
-    variant, unread = caplog.messages
-    assert "frame 'llama3'" in variant
-    assert "scored as it was sent" in unread
+    [warning] = caplog.messages
+    assert "frame 'llama3'" in warning
+
+
+@pytest.mark.parametrize("ending", ["</s>", "<|end|>\n", "<eos><pad>", "</s><|endoftext|>"])
+def test_an_unknown_template_with_another_models_stop_token_is_refused(ending):
+    with pytest.raises(InvalidInput, match=r"stop token.*retemplate: never") as raised:
+        Converter(own=own_parser("qwen3")).read(f"Q: Hi\nA: Yes{ending}")
+    assert raised.value.sample_fault
+
+
+@pytest.mark.parametrize("text", ["Yes", "Yes<|endoftext|>", "It is <s>13</s>", "</s> ends it."])
+def test_other_text_without_a_template_stays_as_it_is(text):
+    assert Converter(own=own_parser("qwen3")).read(text).chat == text
