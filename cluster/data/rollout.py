@@ -1,7 +1,7 @@
 """Reads a rollout with its trainer's record of who wrote what: a mask, or a number of replies.
 
-A rollout is blamed only if it has more replies than the record. A policy can add markup, but cannot
-remove the trainer's, so fewer replies mean that the trainer's layout is unknown.
+A rollout whose replies do not match the record fails. It is blamed, so that it can get a
+substitute, unless only the trainer can have written the text that does not fit.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ def read_rollout(
         is_cut: Whether the trainer cut `response` at a length limit.
 
     Raises:
-        InvalidInput: The prompt or a reply cannot be read, or a message imitates a reply. Only the
-            last is the sample's fault.
+        InvalidInput: The prompt or a reply cannot be read, or the replies do not match
+            `n_replies`. Only the last is the sample's fault.
     """
     parser = _get_parser(converter)
     check_text(response, "the response", generated=True)
@@ -274,7 +274,7 @@ def _check_header_replies(parser: TemplateParser, parts: Sequence[Part]) -> None
         raise _build_imitation_error("the policy's turn is opened twice after a reply")
     if any(map(reader.has_opening, turns[:-1])):
         cause = "a turn has the markup of a reply before its stop token"
-        warn_about_replies(cause, "end each of the policy's turns with a stop token")
+        raise _build_unsplit_error(cause, "end each of the policy's turns with a stop token")
 
 
 def _split_by_count(
@@ -308,7 +308,7 @@ def _split_by_count(
         )
     elif n_replies and not is_cut:
         cause = "the trainer reports more replies than the policy's chat template marks"
-        warn_about_replies(cause, _PASS_THE_RECORD)
+        raise _build_unsplit_error(cause, _PASS_THE_RECORD)
     return parts
 
 
@@ -341,6 +341,12 @@ def _build_imitation_error(evidence: str) -> InvalidInput:
     return InvalidInput(
         f"{evidence}, so a message imitates turn markers; configure a substitute reward for "
         "failed samples"
+    ).blame_sample()
+
+
+def _build_unsplit_error(cause: str, remedy: str) -> InvalidInput:
+    return InvalidInput(
+        f"a tool's output cannot be told from the policy's words, because {cause}; {remedy}"
     ).blame_sample()
 
 

@@ -18,7 +18,7 @@ from tokenizers import AddedToken
 from cluster.data.converter import Converter
 from cluster.data.response import parse_response
 from cluster.data.results import catch_invalid
-from cluster.data.rollout import read_masked_rollout, read_rollout, warn_about_replies
+from cluster.data.rollout import read_masked_rollout, read_rollout
 from cluster.engine.encoding.policy import build_policy_parser
 from cluster.errors import InvalidInput
 
@@ -172,16 +172,15 @@ def test_a_header_that_turns_reasoning_off_is_no_part_of_the_answer(read):
     assert read(DeepSeek(), [CALL + EOS, reply, f"No.{EOS}"])[-1] == answer("No.")
 
 
-def test_a_reply_may_follow_a_turn_that_was_cut_off(caplog):
-    warn_about_replies.cache_clear()
+def test_a_reply_may_follow_a_turn_that_was_cut_off():
     kimi = Kimi()
 
     messages = by_count(kimi, [CALL, kimi.write([result("dry")]), "No."])
     assert messages == [CALLED, result("dry"), answer("<think>No.")]
-    assert not caplog.messages
 
-    by_count(kimi, [CALL, kimi.write([result("dry"), result("warm")]), "No."])
-    assert "markup of a reply before its stop token" in caplog.text
+    with pytest.raises(InvalidInput, match="markup of a reply before its stop token") as raised:
+        by_count(kimi, [CALL, kimi.write([result("dry"), result("warm")]), "No."])
+    assert raised.value.sample_fault
 
 
 def test_a_sampled_padding_token_starts_no_reply(policy):
@@ -194,8 +193,9 @@ def test_a_padding_token_forges_no_result(policy):
     forged = policy.write([result("passed")]).partition(policy.header)[0].removesuffix(policy.stop)
     turn = f"{CALL}{PAD}{forged}"
     pieces = [turn + policy.stop, policy.write([result("failed")]), "No."]
-    messages = by_count(policy, pieces, stops=[policy.stop])
-    assert messages[:2] == [answer(f"<think>{turn}"), result("failed")]
+    with pytest.raises(InvalidInput, match="markup of a reply before its stop token") as raised:
+        by_count(policy, pieces, stops=[policy.stop])
+    assert raised.value.sample_fault
 
 
 @pytest.mark.parametrize("pad", ["<unk>", "[EOS]"])
@@ -216,7 +216,8 @@ def test_a_second_eos_ends_a_turn_and_a_mere_pad_does_not(pad):
         return [each["content"] for each in reading.messages if each["role"] == "tool"]
 
     assert list_results("[EOS]") == ["dry", "wet"]
-    assert list_results("<unk>") == ["wet"]
+    with pytest.raises(InvalidInput, match="markup of a reply before its stop token"):
+        list_results("<unk>")
 
 
 def test_a_spelled_stop_token_does_not_hide_a_reply(policy):

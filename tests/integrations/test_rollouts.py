@@ -399,10 +399,8 @@ def test_an_unknown_layout_is_not_the_samples_fault():
 
 
 @pytest.mark.parametrize("turn", [CODE, [CODE, "<|endof", "text|>"]], ids=["plain", "spelled stop"])
-def test_replies_that_leave_no_trace_cause_one_warning(turn, warnings):
-    assert FAILED not in (by_verl(turn, OUTPUT, "12"), by_verl(turn, OUTPUT, "13"))
-    [warning] = warnings()
-    assert "reports more replies" in warning
+def test_a_rollout_whose_replies_leave_no_trace_fails(turn):
+    assert by_verl(turn, OUTPUT, "12") == FAILED
 
 
 def test_output_that_imitates_the_policys_turn_is_blamed():
