@@ -510,7 +510,7 @@ def test_json_in_a_question_is_not_one_more_tool(question):
 
 def test_a_rollout_that_ends_with_a_result_has_no_answer():
     response = parse_response([*ASKED, answer("12"), result("Wrong.")])
-    assert response.answer == ""
+    assert response.tool_has_last_word
     assert response.finished is False
 
 
