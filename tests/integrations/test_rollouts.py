@@ -28,7 +28,6 @@ from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.engine.encoding.policy import build_policy_parser
 from cluster.errors import ConfigError, InvalidInput
 from cluster.integrations import slime, verl
-from cluster.rewards.media import log_unseen_media
 
 pytestmark = pytest.mark.usefixtures("url")
 FAILED = -5.0
@@ -377,14 +376,6 @@ def test_a_reply_that_verl_cut_off_is_not_the_answer(sent):
     assert [(each["role"], each["content"]) for each in sent()[2:]] == [("tool", "12")]
 
 
-def test_verl_warns_about_an_image_from_a_tool_but_not_from_the_policy(sent, caplog):
-    log_unseen_media.cache_clear()
-    by_verl(QWEN_CALL + END, qwen_reply(), f"<|image_pad|>{END}")
-    assert "a tool returned an image" not in caplog.text.lower()
-    by_verl(QWEN_CALL + END, qwen_reply("<|image_pad|>"), f"No.{END}")
-    assert "a tool returned an image" in caplog.text.lower()
-
-
 def test_verls_mask_is_used_where_it_is_passed(sent):
     by_verl(CODE, OUTPUT, "12", has_mask=True)
     assert sent()[2:] == [result(OUTPUT.strip()), answer("12")]
@@ -432,20 +423,6 @@ DECODED = "call\nuser\n<tool_response>\n12\n</tool_response>\nassistant\nIt is 1
 def by_function(text, **info):
     info = {"prompt": [user("Hi")], **info}
     return verl.compute_score_sync("", text, None, info, failed=FAILED)["score"]
-
-
-def test_verls_function_says_once_that_it_has_no_turn_count(warnings):
-    by_function("It is 12.")
-    assert not warnings()
-    assert FAILED not in (by_function(DECODED), by_function(DECODED))
-    [warning] = warnings()
-    assert "dapo" in warning
-
-
-@pytest.mark.parametrize("text", ["call12It is 12.", "call\nobservation\n12\nassistant\nIt is 12."])
-def test_verls_function_does_not_blame_a_layout_that_it_cannot_split(text, warnings):
-    assert by_function(text, num_turns=4) != FAILED
-    assert "RewardManager" in warnings()[0]
 
 
 @pytest.mark.parametrize("call", ["call", "x = 1\nmodel\ncall\n"])

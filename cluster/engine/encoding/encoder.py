@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -38,6 +37,7 @@ from cluster.engine.checkpoint.model_files import (
 )
 from cluster.engine.encoding.bos import BosPlan, plan_bos, render_sample
 from cluster.engine.encoding.ending import EndedTemplate, TextEnding
+from cluster.engine.encoding.id_padding import IdPadding
 from cluster.engine.encoding.inputs import Inputs
 from cluster.engine.encoding.judge_inputs import LengthLimit, mark_shared_prefixes, place_labels
 from cluster.engine.encoding.line_template import LineTemplate
@@ -86,8 +86,6 @@ from cluster.types import (
     TokenIds,
     Truncation,
 )
-
-log = logging.getLogger(__name__)
 
 MAX_CHARS_PER_TOKEN = 32
 """A conversation with more than `MAX_CHARS_PER_TOKEN * max_tokens` characters is rejected without
@@ -140,6 +138,7 @@ class ChatEncoder:
         has_chosen_template: bool = False,
         answer_only: bool = False,
         padding: TrainedPadding | None = None,
+        system: str = "",
     ) -> None:
         """Inspect the tokenizer and its chat template.
 
@@ -149,7 +148,7 @@ class ChatEncoder:
             max_tokens: The maximum length of a conversation.
             bos: Which BOS tokens a chat gets, as in the `engine.bos` setting.
             truncate: How to handle a longer conversation.
-            pad_id: The model's pad token. Trailing pad tokens are removed.
+            pad_id: The model's pad token, which is removed from both ends of token ids.
             retemplate: How to handle text in another model's chat template.
             head: The model's custom reward head, which may require a token after each reasoning
                 step or at the end of the chat.
@@ -160,6 +159,7 @@ class ChatEncoder:
             has_chosen_template: Whether `engine.chat_template` has replaced the tokenizer's.
             answer_only: Whether to remove the reasoning, as in the `engine.answer_only` setting.
             padding: The pad token of an adapter's training, which takes precedence over `pad_id`.
+            system: The system message that training gave to chats without one.
 
         Raises:
             ModelRefused: Chats cannot be encoded with this tokenizer.
@@ -194,8 +194,17 @@ class ChatEncoder:
             step_endings = [head.step_ending] if head else []
             self._template = ChatTemplate(tokenizer, step_endings, self._bos_plan.removal)
         is_chosen = has_chosen_template or bool(head and head.template)
+        completeness = self._template.build_completeness(is_chosen)
+        # A head that compares label tokens is a judge, whose question may be a user's turn.
+        is_judge = head is not None and len(head.tokens) > 1 and not head.steps
         self._inputs = Inputs(
-            tokenizer, self._template.build_completeness(is_chosen), retemplate, policy, answer_only
+            tokenizer,
+            completeness,
+            retemplate,
+            policy,
+            answer_only,
+            system,
+            needs_response=not is_judge,
         )
         self._bos_id: int | None = tokenizer.bos_token_id
         self._prefix = np.array(self._bos_plan.prefix, np.int32)
@@ -208,12 +217,13 @@ class ChatEncoder:
             (head.step_offset, len(self.tokenize_text(head.steps)) or 1) if head else (0, 1)
         )
         self._special_ids = [i for i, t in tokenizer.added_tokens_decoder.items() if t.special]
-        self.closing_ids = self._find_closing_ids()
+        test_ids = self._encode_test_chats()
+        self.closing_ids = _find_closing_ids(*test_ids)
+        self._id_padding = IdPadding(tokenizer, self._pad_id, int(test_ids[0][0]))
         self.chat_end = ChatEnd(
             tuple(self.closing_ids), tokenizer.pad_token_id, tokenizer.eos_token_id
         )
         self._n_closing_pads = self.chat_end.count_skipped(self._pad_id)
-        self._warned_about_last_role = False
         self._length_limit = LengthLimit(max_tokens)
         self.fingerprint = ""
         self.fingerprint = self._compute_fingerprint()
@@ -306,6 +316,7 @@ class ChatEncoder:
             bool(config.chat_template),
             config.answer_only,
             resolve_trained_padding(config),
+            input_format.system,
         )
         if processor is not None:
             encoder._add_images(processor)
@@ -394,17 +405,18 @@ class ChatEncoder:
                 if isinstance(content, list | ChatWithTools):
                     chats[index] = content
                     continue
-                ids = self._encode_templated(content) if isinstance(content, str) else content
+                if isinstance(content, str):
+                    results[index] = self._build_encoding((self._encode_templated(content),))
+                else:
+                    results[index] = self._encode_callers_ids(content)
             except InvalidInput as error:
                 results[index] = error
-                continue
-            encoding = self._build_encoding((ids,), is_text=isinstance(content, str))
-            if content is ids and isinstance(encoding, Encoding) and not encoding.truncated:
-                encoding = replace(encoding, fingerprint="")  # The caller sent these ids.
-            results[index] = encoding
         encoded = self._template.encode_all(list(chats.values()))
         for index, templated in zip(chats, encoded, strict=True):
-            encoding = self._build_chat_encoding(chats[index], templated)
+            if isinstance(templated, InvalidInput):
+                results[index] = templated
+                continue
+            encoding = self._build_templated_encoding(templated)
             if isinstance(encoding, Encoding) and retemplated[index]:
                 encoding = replace(encoding, retemplated=retemplated[index])
             results[index] = encoding
@@ -559,21 +571,19 @@ class ChatEncoder:
             return enclosed
         return (*enclosed, self._head_closing_ids)
 
-    def _build_chat_encoding(
-        self, chat: Chat | ChatWithTools, templated: TemplatedIds | InvalidInput
-    ) -> Encoding | RewardError:
-        if isinstance(templated, InvalidInput):
-            return templated
-        messages = chat.messages if isinstance(chat, ChatWithTools) else chat
-        if messages[-1]["role"] != "assistant" and not self._warned_about_last_role:
-            self._warned_about_last_role = True
-            # The role is caller-supplied text, so it is not logged.
-            log.warning(
-                "A conversation does not end on an assistant turn. Reward models score the "
-                "final assistant response, so its reward may not be meaningful. Check that the "
-                "caller sends the response as the last message."
-            )
-        return self._build_templated_encoding(templated)
+    def _encode_callers_ids(self, ids: TokenIds) -> Encoding | RewardError:
+        """Encode token ids. Their padding is not scored, and does not count as length."""
+        n_leading = self._id_padding.count_leading(ids)
+        ids = ids[n_leading:]
+        n_tokens = find_last_non_padding(ids, self._pad_id) + 1 + self._n_closing_pads
+        encoding = self._build_encoding((ids[: max(n_tokens, self.max_tokens)],), is_text=False)
+        if isinstance(encoding, RewardError):
+            return encoding
+        if error := self._id_padding.check(encoding.input_ids):
+            return error
+        if encoding.truncated:
+            return encoding
+        return replace(encoding, fingerprint="")
 
     def _build_templated_encoding(self, templated: TemplatedIds) -> Encoding | RewardError:
         prompt_len = templated.prompt_len
@@ -660,10 +670,8 @@ class ChatEncoder:
             count += 1
         return count
 
-    def _find_closing_ids(self) -> list[int]:
-        """Return the ids that follow every response, such as the end-of-turn token.
-
-        They are found as the common suffix of two test chats with different responses.
+    def _encode_test_chats(self) -> list[TokenIds]:
+        """Return the ids of two chats that differ only in their responses.
 
         Raises:
             ModelRefused: The template rejects a simple chat, or omits the response.
@@ -680,15 +688,21 @@ class ChatEncoder:
                     "Pass the template that the model was trained with as --chat-template "
                     "(engine.chat_template in a service)"
                 )
-            ids.append(np.concatenate(self._add_special_tokens(templated.parts))[::-1])
+            ids.append(np.concatenate(self._add_special_tokens(templated.parts)))
         if np.array_equal(ids[0], ids[1]):
             raise ModelRefused(
                 "the chat template drops plain-text responses, as the templates of many vision "
                 "models do, so all responses would score the same. Pass a template that renders "
                 "them as --chat-template (engine.chat_template in a service)"
             )
-        closing = ids[0][: count_common_prefix(*ids)][::-1].tolist()
-        return closing or [int(ids[0][0])]
+        return ids
+
+
+def _find_closing_ids(first: TokenIds, second: TokenIds) -> list[int]:
+    """Return the common suffix of two chats, such as the end-of-turn token, or else a last id."""
+    n_common = count_common_prefix(first[::-1], second[::-1])
+    closing: list[int] = first[-max(n_common, 1) :].tolist()
+    return closing
 
 
 class PairEncoder(ChatEncoder):
@@ -731,6 +745,7 @@ class PairEncoder(ChatEncoder):
                 "responses; check the tokenizer's files, and that the chat template renders the "
                 "last message"
             )
+        self._id_padding = IdPadding(tokenizer, self._pad_id, int(first.input_ids[0]))
         settings = {
             "max_tokens": self.max_tokens,
             "truncate": self._truncate,
@@ -764,8 +779,11 @@ class PairEncoder(ChatEncoder):
         raise ConfigError("a bidirectional model cannot be a hosted judge; serve a chat model")
 
     def _encode_one(self, content: Checked, retemplated: str) -> Encoding:
-        if isinstance(content, np.ndarray):  # Drop trailing padding, which Transformers masks.
-            ids = content = content[: find_last_non_padding(content, self._pad_id) + 1]
+        if isinstance(content, np.ndarray):  # Drop the padding, which Transformers masks.
+            start = self._id_padding.count_leading(content)
+            ids = content = content[start : find_last_non_padding(content, self._pad_id) + 1]
+            if len(ids) and (error := self._id_padding.check(ids)):
+                raise error
         else:
             ids = self._pairs.encode(content)
         too_long = len(ids) > self.max_tokens

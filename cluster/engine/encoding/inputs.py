@@ -15,6 +15,7 @@ from cluster.data.sample import Sample
 from cluster.data.text.frames import begins_templated
 from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.engine.encoding.completeness import Completeness
+from cluster.engine.encoding.default_system import add_default_system
 from cluster.engine.encoding.policy import build_own_parser, load_policy
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools, Retemplate
@@ -29,6 +30,8 @@ class Inputs:
         retemplate: The `engine.retemplate` setting.
         policy: The `engine.policy` setting.
         answer_only: The `engine.answer_only` setting.
+        system: The system message of chats that have none.
+        needs_response: Whether a chat without an assistant turn is refused.
 
     Attributes:
         converter: Reads this model's samples. It is None with `retemplate: never`.
@@ -42,8 +45,12 @@ class Inputs:
         retemplate: Retemplate,
         policy: str | None,
         answer_only: bool = False,
+        system: str = "",
+        needs_response: bool = False,
     ) -> None:
         self.answer_only = answer_only
+        self._system = system
+        self._needs_response = needs_response
         self._completeness = completeness
         self.converter: Converter | None = None
         self.settings: dict[str, str] = {}
@@ -57,6 +64,8 @@ class Inputs:
 
     def is_complete(self, chat: Chat | ChatWithTools) -> bool:
         """Return whether the template renders all of a validated chat without a conversion."""
+        if self._system:
+            return False
         if self.answer_only:
             reading = Reading(chat if isinstance(chat, ChatWithTools) else list(chat))
             if catch_invalid(remove_reasoning, Sample.of(chat), reading) is not reading:
@@ -77,7 +86,7 @@ class Inputs:
         `check` can reject the validated conversation before anything renders it.
 
         Raises:
-            InvalidInput: The sample cannot be read, or the model's template cannot render it.
+            InvalidInput: The sample cannot be read or rendered, or has no response.
         """
         reading = self._read(sample, reader)
         if self.answer_only:
@@ -85,13 +94,20 @@ class Inputs:
         reading = shorten_reading(reading)
         if check:
             check(reading.verbatim or reading.chat)
-        return self._adapt(reading)
+        adapted = self._adapt(reading)  # It names a misspelt role.
+        if self._needs_response and _lacks_response(reading.messages):
+            raise InvalidInput(
+                "the chat has no assistant turn, so the reward model has no response to rate; add "
+                "the response as an assistant message, or send a (prompt, response) pair"
+            )
+        return adapted
 
     def prepare_for_judge(self, messages: Any) -> Checked:
         """Return a hosted judge's messages. The judge's own settings decide about reasoning."""
         return self._adapt(self._read(Sample.of(messages), Reader(None)))[0]
 
     def _adapt(self, reading: Reading) -> tuple[Checked, str]:
+        reading = add_default_system(reading, self._system)
         if reading.verbatim or not reading.messages:
             return reading.verbatim or reading.chat, reading.template
         chat: Any = self._fit_tools(reading)
@@ -125,3 +141,8 @@ class Inputs:
         if reading.tools == "parsed" and not (completeness and completeness.accepts(chat)):
             return write_tools_as_text(chat)
         return reading.chat
+
+
+def _lacks_response(messages: Chat) -> bool:
+    """Text and token ids have no messages."""
+    return bool(messages) and not any(each["role"] == "assistant" for each in reversed(messages))

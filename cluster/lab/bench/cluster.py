@@ -178,9 +178,10 @@ def _median_overhead_ms(idle: LoadReport) -> float:
 def _find_assistant_header(config: EngineConfig) -> list[int]:
     """Return the token ids that the chat template puts before a response."""
     encoder = ChatEncoder.load(config)
-    user: Chat = [Message(role="user", content="x")]
-    with_response = encoder.encode((user, "y"))
-    prompt_only = encoder.encode(user)
+    user = Message(role="user", content="x")
+    prompt: Chat = [user, Message(role="assistant", content="y"), user]
+    with_response = encoder.encode((prompt, "y"))
+    prompt_only = encoder.encode(prompt)
     return [
         int(i) for i in with_response.input_ids[prompt_only.n_tokens : with_response.prompt_len]
     ]

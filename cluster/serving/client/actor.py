@@ -27,7 +27,6 @@ import ray
 
 from cluster.data.conversation import NOT_A_LIST_MESSAGE, as_list
 from cluster.data.group_ids import Groups, check_grouping
-from cluster.data.padding import PaddingCheck
 from cluster.data.results import valid_items
 from cluster.data.sample import is_tensor
 from cluster.data.trainer_values import TrainerRewards
@@ -87,7 +86,6 @@ class RewardClient:
         self._backend = self._create_backend()
         self._is_shut = False
         self._n_calls = 0
-        self._padding = PaddingCheck()
         self._process_id = secrets.token_hex(8)
         self._prepare()
         if job and ends_with_job:
@@ -157,8 +155,6 @@ class RewardClient:
             warning = check_grouping(items, options.groups, has_scores)
             if warning:
                 return ResultsWithWarning(results, warning)
-        if warning := self._padding.find(items, results, options.job):
-            return ResultsWithWarning(results, warning)
         return results
 
     async def score_group(
@@ -245,10 +241,7 @@ class RewardClient:
         )
         async with aclosing(self._iter_parts(conversations, options)) as parts:
             async for part in parts:
-                for i, result in part:
-                    indexed: Any = i, result
-                    if warning := self._padding.find([conversations[i]], [result], options.job):
-                        indexed = ResultsWithWarning(indexed, warning, tuple)
+                for indexed in part:
                     yield indexed
 
     async def rewards(

@@ -14,18 +14,17 @@ T = TypeVar("T")
 
 
 class ResultsWithWarning(list[T]):
-    """A list that is unpickled as a plain `kind`, and issues a `UserWarning` at that moment.
+    """A list that is unpickled as a plain list, and issues a `UserWarning` at that moment.
 
     The pickle needs only the standard library for this, so it works for callers of every release.
     """
 
-    def __init__(self, results: Iterable[T], warning: str, kind: type = list) -> None:
+    def __init__(self, results: Iterable[T], warning: str) -> None:
         super().__init__(results)
         self.warning = warning
-        self._kind = kind
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return operator.getitem, ((self._kind(self), _Warning(self.warning)), 0)
+        return operator.getitem, ((list(self), _Warning(self.warning)), 0)
 
 
 class _Warning:

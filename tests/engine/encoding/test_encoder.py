@@ -13,6 +13,7 @@ from tokenizers.processors import TemplateProcessing
 
 from cluster import Encoding, EngineConfig
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.heads.heads import Head
 from cluster.errors import InvalidInput, TooLong
 
 CHAT = [user("Hi\nyou"), answer("Hello!")]
@@ -22,7 +23,7 @@ TEXT = {"type": "text", "text": "you"}
 
 @cache
 def encoder(**settings):
-    return ChatEncoder.load(EngineConfig(**settings))
+    return ChatEncoder.load(EngineConfig(**{"model": "tiny"} | settings))
 
 
 def ids_of(conversation):
@@ -56,8 +57,8 @@ def test_every_form_of_a_chat_has_the_same_encoding(tiny, tiny_tokenizer):
 )
 def test_a_template_gets_the_fields_that_templates_render(tiny_tokenizer, given, expected):
     tokenizer = with_template(tiny_tokenizer, "{{ messages | tojson }}")
-    encoding = ChatEncoder(tokenizer, len(tokenizer), 500).encode([given])
-    [rendered] = json.loads(tokenizer.decode(encoding.input_ids[1:]))
+    encoding = ChatEncoder(tokenizer, len(tokenizer), 500).encode([given, answer("z")])
+    [rendered, _] = json.loads(tokenizer.decode(encoding.input_ids[1:]))
     rendered.pop("thinking", None)  # transformers' own copy of `reasoning_content`
     assert rendered == expected
 
@@ -72,13 +73,31 @@ def test_the_bos_policy_sets_the_number_of_bos_tokens(tiny_tokenizer, policy, n_
         )
 
 
+def test_only_a_chat_without_any_assistant_turn_is_refused(tiny, tiny_tokenizer):
+    as_text = tiny_tokenizer.apply_chat_template(CHAT[:1], tokenize=False)
+    in_another_template = "<|im_start|>user\nHi<|im_end|>\n"
+
+    for error in tiny.encode_all([CHAT[:1], as_text, in_another_template]):
+        assert "no assistant turn" in error.message
+        assert not error.sample_fault
+    for encoding in tiny.encode_all([[*CHAT, user("Thanks.")], ("Hi", ""), "Hi"]):
+        assert isinstance(encoding, Encoding)
+
+
+def test_a_head_that_compares_labels_may_judge_a_users_turn(tiny_tokenizer):
+    head = Head(tokens={"a": 1.0, "b": -1.0})
+    judge = ChatEncoder(tiny_tokenizer, len(tiny_tokenizer), 100, head=head)
+    expected = tiny_tokenizer.apply_chat_template(CHAT[:1]).input_ids
+    assert judge.encode(CHAT[:1]).input_ids.tolist() == expected
+
+
 def test_a_tokenizer_that_adds_no_bos_yields_none(tiny_tokenizer):
     bare = copy.deepcopy(tiny_tokenizer)
     bare.backend_tokenizer.post_processor = TemplateProcessing(single="$A", special_tokens=[])
     assert ChatEncoder(bare, len(bare), 100).encode(CHAT).n_bos == 0
 
 
-@pytest.mark.parametrize("form", [str, lambda text: [user(text)]], ids=["text", "chat"])
+@pytest.mark.parametrize("form", [str, lambda text: [answer(text)]], ids=["text", "chat"])
 @pytest.mark.parametrize(
     ("extra", "reason"),
     [("", "tokens are more than 50"), ("a", "1601 characters, over the limit of 1600")],
@@ -247,7 +266,7 @@ def test_a_token_outside_the_vocabulary_is_not_the_samples_fault_if_the_template
         "{% for m in messages %}{{ '<|reply|>' if m.role == 'tool' }}{{ m.content }}{% endfor %}"
     )
     reply = {"role": "tool", "content": "4"}
-    chats = [[user("extraword")], [user("Hi"), reply]]
+    chats = [[answer("extraword")], [answer("Hi"), reply]]
     errors = ChatEncoder(tokenizer, n_known, 8192).encode_all(chats)
     assert all("outside the model's vocabulary" in error.message for error in errors)
     assert [error.sample_fault for error in errors] == [True, False]
