@@ -7,8 +7,10 @@ the same token ids in sampling and in training.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
+from itertools import dropwhile
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -18,18 +20,24 @@ import torch
 from torch import Tensor
 
 from cluster.config import EngineConfig, split_revision
+from cluster.data.converter import Converter
+from cluster.data.header_replies import get_header_reader
+from cluster.data.response import split_reasoning
+from cluster.data.rollout import decode_by_author, read_rollout
+from cluster.data.text.generation import continue_turn
 from cluster.engine.checkpoint import fetch, resolve_max_tokens, resolve_model_folder
 from cluster.engine.device import resolve_device
-from cluster.engine.encoding.bos import BosRemoval
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.encoding.policy import build_policy_parser
 from cluster.engine.encoding.templates import render
 from cluster.engine.loading.loading import reject_missing_tensors
 from cluster.engine.transformers_attention import keep_softcap
-from cluster.errors import ConfigError, ModelRefused
+from cluster.errors import ConfigError, InvalidInput, ModelRefused
 from cluster.rlhf.config import Sampling, SftConfig
 from cluster.rlhf.divergence import check_step
+from cluster.rlhf.markup import ResponseMarkup
 from cluster.rlhf.turn_end import TurnTokens, find_turn_tokens
-from cluster.types import BosPolicy, Chat, Encoding
+from cluster.types import Chat, Conversation, Encoding
 
 MAX_BATCH_SEQUENCES = 256
 """Maximum number of responses to generate in one batch."""
@@ -40,6 +48,7 @@ class Sample:
     """A sampled response.
 
     Attributes:
+        text: What the policy wrote after the prompt, with every special token but the last stop.
         finished: Whether the response ended with an end-of-turn token.
         ids: The sampled token ids, including the end-of-turn token. Empty if a server generated
             the response.
@@ -56,7 +65,7 @@ def fetch_policy(model: str) -> str:
 
 
 class PolicyTokenizer:
-    """Converts a policy's chats to token ids.
+    """Converts a policy's prompts and responses to token ids, and to chats for scoring.
 
     A prompt gets the same token ids as from Transformers'
     `apply_chat_template(add_generation_prompt=True, tokenize=True)`.
@@ -64,18 +73,15 @@ class PolicyTokenizer:
     Args:
         tokenizer: The policy's tokenizer.
         config: The model's Transformers config.
-        legacy_ids: Whether to tokenize as earlier releases did, so that their runs resume with the
-            same token ids. They stripped the chat template's BOS tokens, and could omit a prefill
-            such as `<think>`.
     """
 
-    def __init__(self, tokenizer: Any, config: Any, legacy_ids: bool = False) -> None:
+    def __init__(self, tokenizer: Any, config: Any) -> None:
         self.tokenizer = tokenizer
         self.config = config
-        self.legacy_ids = legacy_ids
-        bos: BosPolicy = "strip" if legacy_ids else "template"
         text = config.get_text_config()
-        self._encoder = ChatEncoder(tokenizer, text.vocab_size, resolve_max_tokens(text, None), bos)
+        self._encoder = ChatEncoder(
+            tokenizer, text.vocab_size, resolve_max_tokens(text, None), "template"
+        )
 
     @staticmethod
     def load(model: str) -> PolicyTokenizer:
@@ -109,6 +115,10 @@ class PolicyTokenizer:
     def turn(self) -> TurnTokens:
         return find_turn_tokens(self.tokenizer)
 
+    @cached_property
+    def markup(self) -> ResponseMarkup:
+        return ResponseMarkup.of(self.tokenizer, self._turn_stop_ids)
+
     def list_stop_ids(self, eos_ids: Collection[int]) -> list[int]:
         """Return the ids that end a response: the checkpoint's `eos_ids`, and the end of a turn."""
         closing = set(self._encoder.closing_ids) & set(self.tokenizer.all_special_ids)
@@ -123,31 +133,86 @@ class PolicyTokenizer:
         Raises:
             InvalidInput: If the prompt is invalid or too long.
         """
-        encoding = self.encode(prompt, "x")
-        ids: list[int] = encoding.input_ids[: encoding.prompt_len].tolist()
-        return ids
+        self._encoder.encode((prompt, "x"))  # It validates the prompt.
+        return self._tokenize(self._render_prompt(prompt))
+
+    def is_plain(self, prompt: Chat, response: str) -> bool:
+        """Return whether a response has neither reasoning nor a special token."""
+        return not self.markup.is_in(response) and not self._find_open_reasoning(prompt)
+
+    def restore_opening(self, prompt: Chat, response: str) -> str:
+        """Return a response with the tag by which its prompt opens the reasoning, if it does."""
+        return continue_turn(self._find_open_reasoning(prompt), response)
+
+    def read(self, prompt: Chat, response: str) -> Conversation:
+        """Return the conversation to score, as the trainers' hooks read it from token ids."""
+        if self.is_plain(prompt, response):
+            return prompt, response
+        seen = self._render_prompt(prompt)
+        try:
+            reading = read_rollout(self._converter, seen, response, 0, list(prompt))
+        except InvalidInput:  # The scorer reports what is wrong, for this sample alone.
+            return prompt, self.restore_opening(prompt, response)
+        return reading.to_conversation()
 
     def encode(self, prompt: Chat, response: str) -> Encoding:
-        """Encode a prompt and its response. Raises InvalidInput or TooLong."""
+        """Encode a prompt and a finished response to it, for training."""
+        seen = self._render_prompt(prompt)
+        head = self._tokenize(seen)
+        if self.is_plain(prompt, response):
+            with suppress(InvalidInput):  # Its tokens may outnumber those that were sampled.
+                return self._encode_message(prompt, response, head)
+        ids = [*head, *self._tokenize_written(seen, head, response), *self._ending]
+        return Encoding(np.array(ids[: self.max_tokens], np.int32), len(head))
+
+    def _encode_message(self, prompt: Chat, response: str, head: list[int]) -> Encoding:
         encoding = self._encoder.encode((prompt, response))
-        if self.legacy_ids and encoding.prompt_len:
-            return encoding
-        removal: BosRemoval = "all" if self.legacy_ids else "none"
-        head = self._tokenize(
-            render(self.tokenizer, prompt, generation_prompt=True, removal=removal)
-        )
-        if self.legacy_ids:
-            head = [*encoding.input_ids[: encoding.n_bos].tolist(), *head]
         ids = encoding.input_ids
         if ids[: len(head)].tolist() != head:
-            # The response was sampled after the generation prompt, which a finished turn may
-            # lack: reasoning models prefill `<think>`.
+            # The response was sampled after the generation prompt, which a finished turn may lack.
             closing = self._encoder.closing_ids if self.turn.closing else sorted(self.turn.end)
             ids = np.array([*head, *self._tokenize(response), *closing], np.int32)
         return replace(encoding, input_ids=ids, prompt_len=len(head))
 
-    def _tokenize(self, text: str) -> list[int]:
-        return list(self.tokenizer(text, add_special_tokens=False)["input_ids"])
+    def _tokenize_written(self, seen: str, head: list[int], response: str) -> list[int]:
+        # On its own, the response would get a leading space from SentencePiece.
+        whole = self._tokenize(seen + response)
+        written = whole[len(head) :] if whole[: len(head)] == head else self._tokenize(response)
+        ids = []
+        for id_ in written:
+            if id_ in self._turn_stop_ids:  # The policy only spelled it, or it would have stopped.
+                ids += self._tokenize(self.tokenizer.decode([id_]), split_special_tokens=True)
+            else:
+                ids.append(id_)
+        return ids
+
+    @cached_property
+    def _turn_stop_ids(self) -> frozenset[int]:
+        return frozenset(self.list_stop_ids(()))
+
+    @cached_property
+    def _ending(self) -> list[int]:
+        """The template's ids from the stop token on. The policy writes any earlier ones itself."""
+        stops = self._turn_stop_ids
+        closing = list(dropwhile(lambda id_: id_ not in stops, self.turn.closing))
+        return closing or sorted(self.turn.end or stops)[:1]
+
+    @cached_property
+    def _converter(self) -> Converter:
+        return Converter(build_policy_parser(self.tokenizer, self._turn_stop_ids))
+
+    def _render_prompt(self, prompt: Chat) -> str:
+        return render(self.tokenizer, prompt, generation_prompt=True, removal="none")
+
+    def _find_open_reasoning(self, prompt: Chat) -> str:
+        """Return the text with which the generation prompt opens reasoning, or ""."""
+        assert self._converter.policy is not None
+        reader = get_header_reader(self._converter.policy)
+        prefill = reader.find_prefill(self._render_prompt(prompt))
+        return "" if split_reasoning(prefill).closed else prefill
+
+    def _tokenize(self, text: str, **options: bool) -> list[int]:
+        return list(self.tokenizer(text, add_special_tokens=False, **options)["input_ids"])
 
 
 class Policy(PolicyTokenizer):
@@ -238,7 +303,8 @@ class Policy(PolicyTokenizer):
             pad_token_id=self._pad_id,
         )
         out = self.module.generate(ids_NT, attention_mask=mask_NT, generation_config=config)
-        samples = [self._decode_sample(row) for row in out[:, ids_NT.shape[1] :].tolist()]
+        rows = out[:, ids_NT.shape[1] - 1 :].tolist()
+        samples = [self._decode_sample(row[0], row[1:]) for row in rows]
         return [samples[i : i + sampling.n] for i in range(0, len(samples), sampling.n)]
 
     @torch.inference_mode()
@@ -257,9 +323,13 @@ class Policy(PolicyTokenizer):
         mask = [[0] * (width - len(row)) + [1] * len(row) for row in rows]
         return torch.tensor(ids, device=self.device), torch.tensor(mask, device=self.device)
 
-    def _decode_sample(self, ids: list[int]) -> Sample:
+    def _decode_sample(self, previous: int, ids: list[int]) -> Sample:
         end = next((i for i, id_ in enumerate(ids) if id_ in self._stop_ids), None)
-        text = self.tokenizer.decode(ids[:end], skip_special_tokens=True).strip()
+        written = ids[:end]
+        decode = partial(self.tokenizer.decode, clean_up_tokenization_spaces=False)
+        is_prompt = [True] + [False] * len(written)
+        _, *pieces = decode_by_author(decode, [previous, *written], is_prompt)
+        text = self.markup.trim("".join(pieces))
         drawn = ids if end is None else ids[: end + 1]
         return Sample(text, end is not None, tuple(drawn))
 
@@ -314,7 +384,7 @@ def _response_batches(ids: Sequence[list[int]], n: int) -> Iterator[list[int]]:
 
 
 Example = tuple[Chat, str]
-"""A fine-tuning example: a prompt and its target response."""
+"""A fine-tuning example: a prompt and what the policy is to write after it."""
 SORTED_BATCHES = 8
 """Number of consecutive batches whose examples are sorted by length to reduce padding."""
 IGNORED_LABEL = -100

@@ -19,12 +19,14 @@ from cluster.engine.encoding.rendering import render
 # No template contains these words, so they locate the parts of a rendered chat.
 _QUESTION = "zqxquestion"
 _FOLLOW_UP = "zqxfollowup"
-_ANSWER = "zqxanswer"
-_REASONING = "zqxreasoning"
+ANSWER = "zqxanswer"
+REASONING = "zqxreasoning"
 _ARGUMENT = "zqxargument"
-_TURN_PART = re.compile(f"{_ANSWER}|{_REASONING}|{_ARGUMENT}")
-_ASKED = {"role": "user", "content": _QUESTION}
-_ANSWERED = {"role": "assistant", "content": _ANSWER}
+_TURN_PART = re.compile(f"{ANSWER}|{REASONING}|{_ARGUMENT}")
+ASKED: Any = {"role": "user", "content": _QUESTION}
+_ANSWERED = {"role": "assistant", "content": ANSWER}
+_REASONING_FIELDS = dict.fromkeys(("reasoning_content", "reasoning", "thinking"), REASONING)
+REASONED: Any = _ANSWERED | _REASONING_FIELDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,12 +52,12 @@ def find_turn_tokens(tokenizer: Any) -> TurnTokens:
 
     added = {i for i, token in tokenizer.added_tokens_decoder.items() if token.content.strip()}
     inner = added & {i for text in _render_turn_interiors(tokenizer) for i in tokenize(text)}
-    answered = _render(tokenizer, [_ASKED, _ANSWERED])
-    continued = _render(tokenizer, [_ASKED, _ANSWERED, {"role": "user", "content": _FOLLOW_UP}])
-    closing = tokenize(answered.partition(_ANSWER)[2])
-    separator = tokenize(_cut(continued, _ANSWER, _FOLLOW_UP))
+    answered = _render(tokenizer, [ASKED, _ANSWERED])
+    continued = _render(tokenizer, [ASKED, _ANSWERED, {"role": "user", "content": _FOLLOW_UP}])
+    closing = tokenize(answered.partition(ANSWER)[2])
+    separator = tokenize(_cut(continued, ANSWER, _FOLLOW_UP))
     # The first token after the question may close it. Any others open the assistant's turn.
-    header = [i for i in tokenize(_cut(answered, _QUESTION, _ANSWER)) if i in added]
+    header = [i for i in tokenize(_cut(answered, _QUESTION, ANSWER)) if i in added]
     candidates = added - inner - (set(header) - set(header[:1]))
     both = takewhile(lambda pair: pair[0] == pair[1], zip(closing, separator, strict=False))
     end = [i for i, _ in both if i in candidates][-1:]
@@ -69,16 +71,15 @@ def find_turn_tokens(tokenizer: Any) -> TurnTokens:
 
 def _render_turn_interiors(tokenizer: Any) -> Iterator[str]:
     """Yield the text between the first and the last part of turns with reasoning and tool calls."""
-    reasoning = dict.fromkeys(("reasoning_content", "reasoning", "thinking"), _REASONING)
-    turns: list[dict[str, Any]] = [_ANSWERED | reasoning]
+    turns: list[dict[str, Any]] = [REASONED]
     # Templates differ in the type of arguments, and in what they accept beside a call.
     for arguments in ({"x": _ARGUMENT}, f'{{"x": "{_ARGUMENT}"}}'):
         function = {"name": "f", "arguments": arguments}
         call = {"id": "abcdef123", "type": "function", "function": function}
-        for parts in ({"content": _ANSWER}, {"content": "", **reasoning}):
+        for parts in ({"content": ANSWER}, {"content": "", **_REASONING_FIELDS}):
             turns += [{"role": "assistant", "tool_calls": [call] * n, **parts} for n in (1, 2)]
     for turn in turns:
-        text = _render(tokenizer, [_ASKED, turn])
+        text = _render(tokenizer, [ASKED, turn])
         if found := list(_TURN_PART.finditer(text)):
             yield text[found[0].end() : found[-1].start()]
 

@@ -28,6 +28,8 @@ from cluster.rlhf.iterative.chat_format import ChatFormat
 CHATS = [[{"role": "user", "content": f"Say {i}."}] for i in range(3)]
 YES = said(" Yes. ", finish_reason="stop")
 BUSY = (503, "busy", {})
+BASE_EOS_FORMAT = ChatFormat("", [1, 4], ["<|eot_id|>"], [4])
+VLLM_FIELDS = {"stop_token_ids", "skip_special_tokens", "spaces_between_special_tokens"}
 REMOTE = "http://generator.invalid"
 RELEASES = Path(__file__).parents[1] / "release"
 SERVER = """
@@ -91,6 +93,7 @@ def test_requests_have_the_sampling_settings_and_the_absolute_policy_path(server
     assert requested["do_sample"] is True
     assert requested["top_k"] == 0
     sampling = {"temperature": 0.5, "top_p": 1.0, "max_tokens": 9}
+    sampling |= {"skip_special_tokens": False, "spaces_between_special_tokens": False}
     assert server.asked[-1] == {"model": str(folder), "messages": CHATS[2]} | sampling
 
 
@@ -120,36 +123,45 @@ def test_a_server_that_rejects_unknown_fields_gets_only_standard_ones(server):
 
 @pytest.mark.parametrize("explain", [json.dumps, lambda _: "unsupported"], ids=["all", "none"])
 @pytest.mark.parametrize("unknown", ["generation_config", "stop_token_ids"])
-def test_only_the_rejected_field_is_dropped_whichever_the_error_names(
-    server, unknown, explain, capsys
-):
-    answer = said("Yes.", finish_reason="stop", stop_reason=4)
-    server.replies = [lambda asked: (400, explain(asked), {}) if unknown in asked else answer]
+def test_only_the_rejected_field_is_dropped_whichever_the_error_names(server, unknown, explain):
+    server.replies = [lambda asked: (400, explain(asked), {}) if unknown in asked else YES]
     source = generator(url=server.url)
-    source.chat_format = ChatFormat("", [1, 4], ["<|eot_id|>"])
+    source.chat_format = ChatFormat("", [1, 4])
     assert texts(source) == [["Yes."] * 2] * 3
     assert {"generation_config", "stop_token_ids"} - server.asked[-1].keys() == {unknown}
-    assert capsys.readouterr().out.count("run past <|eot_id|>") == (unknown == "stop_token_ids")
 
 
-def test_transformers_serve_gets_the_stop_tokens_in_its_generation_config(server, capsys):
-    rejection = (422, "Unexpected fields in the request: {'stop_token_ids'}", {})
-    answer = YES | {"model": "policy@main"}
-    server.replies = [lambda asked: rejection if "stop_token_ids" in asked else answer]
+def test_transformers_serve_gets_the_stop_tokens_in_its_generation_config(server):
+    def reply(asked):
+        if unknown := asked.keys() & VLLM_FIELDS:
+            return 422, f"Unexpected fields in the request: {unknown}", {}
+        answer = said("", finish_reason="stop") if "logit_bias" in asked else YES
+        return answer | {"model": "policy@main"}
+
+    server.replies = [reply]
     source = generator(url=server.url)
-    source.chat_format = ChatFormat("", [1, 4], ["<|eot_id|>"])
-    texts(source)
+    source.chat_format = BASE_EOS_FORMAT
+    assert texts(source) == [["Yes."] * 2] * 3
     assert json.loads(server.asked[-1]["generation_config"])["eos_token_id"] == [1, 4]
-    assert "WARNING" not in capsys.readouterr().out
 
 
-def test_a_server_that_may_ignore_the_stop_tokens_gets_a_warning(server, capsys):
-    server.replies = [YES]
-    for missing in ([], ["<|eot_id|>"]):
-        source = generator(url=server.url)
-        source.chat_format = ChatFormat("", [1, 4], missing)
+def test_a_response_that_passes_the_end_of_its_turn_is_cut_there(server):
+    probed = said("<|eot_id|><|eot_id|>", finish_reason="length")
+    server.replies = [probed, said("Yes.<|eot_id|>And", finish_reason="length")]
+    source = generator(url=server.url)
+    source.chat_format = BASE_EOS_FORMAT
+    [[sample]] = source.sample(CHATS[:1], Sampling(n=1), 0)
+    assert (sample.text, sample.finished) == ("Yes.", True)
+
+
+@pytest.mark.parametrize("reply", [said("", finish_reason="length"), YES, (400, "no bias", {})])
+def test_a_server_that_hides_the_end_of_a_turn_is_refused_before_any_response(server, reply):
+    server.replies = [reply]
+    source = generator(url=server.url)
+    source.chat_format = BASE_EOS_FORMAT
+    with pytest.raises(ConfigError, match=r"set `eos_token_id` to \[1, 4\]"):
         texts(source)
-        assert capsys.readouterr().out.count("may run past") == len(missing)
+    assert all(asked["logit_bias"] == {"4": 100} for asked in server.asked)
 
 
 @pytest.mark.parametrize("n_aborts", [1, 2])
@@ -221,19 +233,6 @@ def test_a_server_that_keeps_a_slow_response_alive_does_not_time_out():
         slow.shutdown()
 
     assert sample.text == "Yes."
-
-
-@pytest.mark.parametrize(("stop_reason", "n_warnings"), [(None, 1), (4, 0)])
-def test_a_gateway_that_drops_the_stop_tokens_gets_a_warning(
-    server, capsys, stop_reason, n_warnings
-):
-    server.replies = [said("Yes.", finish_reason="stop", stop_reason=stop_reason)]
-    source = generator(url=server.url)
-    source.chat_format = ChatFormat("", [1, 4], ["<|eot_id|>"], [4])
-    texts(source)
-    assert "may run past" not in capsys.readouterr().out, "a few responses may all be cut off"
-    source.sample(CHATS, Sampling(n=8), 0)
-    assert capsys.readouterr().out.count("may run past") == n_warnings
 
 
 @pytest.mark.parametrize("no_proxy", ["127.0.0.1", "localhost,*", "http://127.0.0.1"])

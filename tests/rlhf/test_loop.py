@@ -15,7 +15,6 @@ from unittest.mock import ANY, Mock, patch
 import pytest
 import torch
 from click.testing import CliRunner
-from support.base_eos import save_base_eos_policy
 from support.checkpoints import changed
 from support.generation_server import count_served, stand_in_command
 from support.gradients import infinite_gradient
@@ -302,17 +301,6 @@ def test_more_processes_than_gpus_are_rejected(train, monkeypatch):
         train(device="auto", trainer={"accelerate": str(launch)})
 
 
-def test_an_earlier_releases_run_of_a_policy_with_its_base_eos_gets_a_warning(train, capsys):
-    policy = str(save_base_eos_policy(Path("policy")))
-    manifest = Path("out/raft/made_from.json")
-    for i, is_earlier in enumerate((False, False, True, True)):
-        if i == 2:
-            manifest.write_text(manifest.read_text().replace("ends_turns", "unknown"))
-        with pytest.raises(KeyboardInterrupt):
-            train(policy=str(Path(policy).absolute()), say=interrupt_at("training on"))
-        assert ("started by an earlier release" in capsys.readouterr().out) == is_earlier
-
-
 @pytest.mark.parametrize(
     "launch",
     [
@@ -331,6 +319,8 @@ def test_lora_may_name_experts_that_are_parameters_instead_of_modules(train, sma
     policy = shutil.copytree(small_policy, Path("policy").absolute())
     sizes = {"hidden_size": 8, "moe_intermediate_size": 8, "num_hidden_layers": 1}
     sizes |= {"num_attention_heads": 1, "num_key_value_heads": 1}
+    end_of_turn = AutoTokenizer.from_pretrained(policy).convert_tokens_to_ids("<|eot_id|>")
+    sizes |= {"eos_token_id": end_of_turn}
     config = Qwen3MoeConfig(vocab_size=4096, num_experts=2, num_experts_per_tok=2, **sizes)
     Qwen3MoeForCausalLM(config).save_pretrained(policy)
     trainer = {"processes": 1, "lora": {"layers": ["gate_proj", "up_proj", "down_proj"]}}
@@ -684,6 +674,7 @@ def command(name, settings, *options):
 def test_the_command_trains_a_run_and_a_control_per_seed(settings):
     write_lines(Path("prompts.jsonl"), [*PROMPTS, REJECTED_PROMPT, "{broken"])
     settings.update(raft=STAGE, control=True, evaluation=None, evaluation_prompts=1)
+    settings.update(reward={"model": "tiny"})
     done = command("raft", settings, "--seed", "3", "--seed", "4")
     strict = command("raft", settings, "--strict")
     assert done.exit_code == 1
@@ -698,6 +689,7 @@ def test_the_command_trains_a_run_and_a_control_per_seed(settings):
 @pytest.mark.slow
 def test_a_stage_started_by_two_processes_resumes_in_one(train, settings):
     settings["dpo"] = STAGE | {"dpo": {"batch": 2, "epochs": 1}}
+    settings["reward"] = {"model": "tiny"}
     assert command("dpo", settings).exit_code == 0
     settings["dpo"]["stages"] = 2
     settings["trainer"] = {"processes": 2, "dtype": "float32", "save_steps": 1} | LORA

@@ -1,4 +1,4 @@
-"""Training and sampling use the token ids of plain Transformers; legacy reward models keep theirs."""
+"""Training and sampling use the token ids of plain Transformers; old reward models keep theirs."""
 
 import json
 import os

@@ -79,9 +79,12 @@ def list_scripts(tokenizer, name):
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_a_response_holds_its_whole_turn_and_nothing_after_it(name, tmp_path):
     def serve(asked):
+        if "logit_bias" in asked:
+            return said("", finish_reason="stop")
         stops = {tokenizer.eos_token_id, *asked["stop_token_ids"]}
         end = next(i for i, id_ in enumerate(ids) if id_ in stops)
-        return said(tokenizer.decode(ids[:end], skip_special_tokens=True), finish_reason="stop")
+        text = tokenizer.decode(ids[:end], skip_special_tokens=asked["skip_special_tokens"])
+        return said(text, finish_reason="stop")
 
     policy = make_policy(sources()[name])
     tokenizer = policy.tokenizer

@@ -44,15 +44,13 @@ class Completion:
 
     Attributes:
         model: The name that the server reports, or "" if it reports none.
-        knows_stop_tokens: Whether it has the field in which vLLM or SGLang names the stop token.
-        stop_token: The value of that field.
+        reasoning: What a reasoning parser of the server has removed from `text`.
     """
 
     text: str
     finish_reason: str | None
     model: str
-    knows_stop_tokens: bool
-    stop_token: Any
+    reasoning: str
 
     @property
     def is_aborted(self) -> bool:
@@ -212,11 +210,11 @@ class CompletionClient:
         with suppress(ValueError, LookupError, TypeError, AttributeError):
             response = json.loads(text)
             choice = response["choices"][0]
-            content = str(choice["message"]["content"] or "")
+            message = choice["message"]
+            content = str(message["content"] or "")
+            reasoning = str(message.get("reasoning_content") or message.get("reasoning") or "")
             model = str(response.get("model") or "")
-            knows_stop_tokens = "stop_reason" in choice or "matched_stop" in choice
-            token = choice.get("stop_reason", choice.get("matched_stop"))
-            return Completion(content, choice["finish_reason"], model, knows_stop_tokens, token)
+            return Completion(content, choice["finish_reason"], model, reasoning)
         raise ConfigError(
             f"the generation server at {self._url} returned no chat completion: {text!r:.300}; "
             "check that the server implements OpenAI's chat completions API"

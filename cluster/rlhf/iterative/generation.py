@@ -29,9 +29,10 @@ from cluster.engine.checkpoint import compute_revision
 from cluster.errors import ConfigError, InvalidInput, NotReady
 from cluster.offline.manifest import is_commit
 from cluster.offline.runs import Progress, Say
+from cluster.offline.upgrades import PROBE_PROMPT
 from cluster.proxies import is_this_machine
 from cluster.rlhf.config import GenerationConfig, Sampling
-from cluster.rlhf.iterative.chat_format import ChatFormat
+from cluster.rlhf.iterative.chat_format import KEEP_TOKENS, ChatFormat
 from cluster.rlhf.iterative.child_process import ChildProcess
 from cluster.rlhf.iterative.completions import Body, Completion, CompletionClient
 from cluster.rlhf.iterative.response_log import ResponseLog, has_responses, open_response_log
@@ -42,7 +43,7 @@ from cluster.types import Chat
 FIRST_RETRY_DELAY_S = 0.5
 """Seconds before the first retry of a request. It doubles with each attempt."""
 MIN_EVIDENCE = 16
-"""Fewer aborted or unstopped responses than this say nothing about the server."""
+"""Fewer aborted responses than this say nothing about the server."""
 MAX_ABORTED_SHARE = 0.01
 """The share of a stage's requests that a server may abort before it is tested with a control."""
 START_REPORT_EVERY_S = 60.0
@@ -106,7 +107,7 @@ class Generator(AbstractContextManager["Generator"]):
 
     model = ""
     chat_format = ChatFormat()
-    """Tells a server where responses end. A policy in this process finds that out itself."""
+    """Tells a server where responses end, and reads them. A policy in this process needs none."""
 
     def check(self) -> None:
         """Raise a RewardError if it is already known that `sample` would fail."""
@@ -203,9 +204,8 @@ class ServerGenerator(Generator):
         local = is_this_machine(httpx.URL(url).host)
         self._http = httpx.Client(timeout=config.timeout_s, trust_env=not local)
         self._client: CompletionClient | None = None
-        self._is_transformers_serve = self._knows_stop_tokens = False
-        self._has_stopped = False
-        self._warned_unverified = self._warned_unstopped = False
+        self._has_checked_turn_end = False
+        self._warned_unverified = False
 
     @property
     def _served(self) -> str:
@@ -268,7 +268,13 @@ class ServerGenerator(Generator):
         if path is None:
             return nullcontext(ResponseLog({}))
         revision = compute_revision(EngineConfig(**split_revision(self.model)))
-        inputs = [revision, asdict(self.chat_format), asdict(sampling), seed, [*map(list, prompts)]]
+        inputs = [
+            revision,
+            self.chat_format.describe(),
+            asdict(sampling),
+            seed,
+            [*map(list, prompts)],
+        ]
         inputs += [self._config.command, self._config.url]  # A server's flags affect sampling.
         digest = hashlib.sha256(json.dumps(inputs, default=str).encode()).hexdigest()
         return open_response_log(path, digest)
@@ -287,7 +293,6 @@ class ServerGenerator(Generator):
         self._prepare()
         served = self._served
         verified = False
-        n_stored = len(responses.samples)
         max_aborted = max(MIN_EVIDENCE, sampling.n, int(MAX_ABORTED_SHARE * total))
         skipped = SkippedRequests(max_aborted)
         progress = Progress(self._say, "generating: response", total, n_done)
@@ -321,26 +326,23 @@ class ServerGenerator(Generator):
                 skipped.add_aborted(index, self._describe_abort(result))
                 return
             self._check_model_name(result.model or served, served)
-            self._is_transformers_serve = result.model == f"{served}@main"
-            self._knows_stop_tokens |= result.knows_stop_tokens or self._is_transformers_serve
-            self._has_stopped |= result.stop_token in self.chat_format.requested_ids
+            self._check_special_tokens()
             # Verify only now, because some servers load a model on its first request. `transformers
             # serve` never echoes a name, and its /models route may list only its Hub cache.
-            if not verified and not self._is_transformers_serve:
+            if not verified and result.model != f"{served}@main":
                 self._verify_policy()
             verified = True
-            responses.add(index, Sample(result.text.strip(), result.finish_reason == "stop", ()))
+            responses.add(index, self.chat_format.to_sample(result))
 
         def report() -> None:
             nonlocal n_done
-            if verified:
-                self._warn_if_unstopped(client, is_finished=False)
             if (now := len(responses.samples) + len(skipped.errors)) > n_done:
                 n_done = now
                 progress.reach(n_done)
 
         client = self._get_client()
         try:
+            self._check_turn_end()
             client.complete_all(list_missing(), store, report)
             while skipped.ends_round:
                 controls = select_controls(responses.samples, total)
@@ -351,8 +353,6 @@ class ServerGenerator(Generator):
         except BaseException:
             self.free()
             raise
-        if len(responses.samples) - n_stored >= MIN_EVIDENCE:
-            self._warn_if_unstopped(client, is_finished=True)
         return [skipped.errors[index] for index in sorted(skipped.errors)]
 
     def _describe_abort(self, result: Completion) -> InvalidInput:
@@ -382,20 +382,40 @@ class ServerGenerator(Generator):
             )
         return self._client
 
-    def _warn_if_unstopped(self, client: CompletionClient, is_finished: bool) -> None:
-        field = "generation_config" if self._is_transformers_serve else "stop_token_ids"
-        is_stopped = self._knows_stop_tokens and field in client.extra_fields
-        # A gateway can drop the field on its way to a server that knows it.
-        if is_finished and self.chat_format.requested_ids and not self._is_transformers_serve:
-            is_stopped = self._has_stopped
-        if self.chat_format.missing and not is_stopped and not self._warned_unstopped:
-            self._warned_unstopped = True
-            self._say(
-                f"WARNING: The generation server may not support `{field}`, so responses may run "
-                f"past {' or '.join(self.chat_format.missing)}, which ends a turn but is not an "
-                f"EOS of the policy. Set `eos_token_id` to {list(self.chat_format.stop_ids)} in "
-                "the policy's generation_config.json, and start a run with another `out`."
+    def _check_special_tokens(self) -> None:
+        """Raise ConfigError if the server refuses to return the tokens that mark reasoning."""
+        is_rejected = KEEP_TOKENS not in self._get_client().extra_fields
+        if is_rejected and self.chat_format.markup.has_special_reasoning:
+            raise ConfigError(
+                f"the generation server at {self._url} rejects `{KEEP_TOKENS}`, so its responses "
+                "lack the special tokens that mark the policy's reasoning; set "
+                "`generation.command` to start vLLM or SGLang"
             )
+
+    def _check_turn_end(self) -> None:
+        """Raise ConfigError if a response that is forced to end its turn at once goes on."""
+        chat_format = self.chat_format
+        if self._has_checked_turn_end or not chat_format.missing:
+            return
+        forced, *_ = chat_format.requested_ids
+        body = {
+            "model": self._served,
+            "messages": PROBE_PROMPT,
+            "max_tokens": 2,
+            "logit_bias": {str(forced): 100},
+        }
+        results: dict[int, Completion | InvalidInput] = {}
+        self._get_client().complete_all(iter([(0, body)]), results.__setitem__, lambda: None)
+        result = results[0]
+        ended = Sample("", True, ())
+        if not isinstance(result, Completion) or chat_format.to_sample(result) != ended:
+            raise ConfigError(
+                f"the generation server at {self._url} did not stop at "
+                f"{' or '.join(chat_format.missing)}, which ends a turn but is not an EOS of the "
+                f"policy (it answered a test request with {result!r:.300}); set `eos_token_id` to "
+                f"{list(chat_format.stop_ids)} in the policy's generation_config.json"
+            )
+        self._has_checked_turn_end = True
 
     def _check_model_name(self, name: str, served: str) -> None:
         if name not in (served, f"{served}@main"):  # `transformers serve` appends the revision.

@@ -18,6 +18,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Protocol
 
+from cluster.data.failure_kinds import Failure, classify
 from cluster.data.files.groups import Prompt, Response, ResponseGroup, digest
 from cluster.data.files.jsonl import write_rows
 from cluster.data.results import call_groups, raise_retryable
@@ -38,13 +39,16 @@ from cluster.rlhf.iterative.stages import (
     StageStore,
 )
 from cluster.rlhf.iterative.stages import Stage as Stage
-from cluster.rlhf.policy import Sample
+from cluster.rlhf.policy import PolicyTokenizer, Sample
 from cluster.rlhf.sanity import warn_about_samples
 from cluster.types import SCORING_VERSION, Component, Score
 
 CANDIDATES = Candidates(min_chars=1)
 """The filter that excludes empty responses from training. LMFlow requires 2 characters, but "4" can
 be a good answer."""
+
+AS_WRITTEN = "as_written"
+"""Marks the rows of generated responses that have their special tokens and end with their turn."""
 
 SCORING_BATCH_SIZE = 2048
 """Responses per scorer call. The scorer's timeout applies to each call."""
@@ -83,6 +87,7 @@ class Loop:
 
     Args:
         start: The initial policy, a folder or a Hub id.
+        tokenizer: Its tokenizer, which the later policies share.
         evaluation: Held-out prompts, each of which gets one sampled response after every stage
             (iteration), always with the same seed.
         score: A function that returns a score or an error for each conversation. If the prompts
@@ -103,6 +108,7 @@ class Loop:
         algorithm: Algorithm,
         folder: Path,
         start: str,
+        tokenizer: PolicyTokenizer,
         prompts: Sequence[Prompt],
         evaluation: Sequence[Prompt],
         score: Callable[..., Sequence[Score | RewardError]],
@@ -127,6 +133,7 @@ class Loop:
         self.config = config
         self._algorithm = algorithm
         self._start = start
+        self._tokenizer = tokenizer
         self._prompts = prompts
         self._evaluation = evaluation
         self._score = score
@@ -173,6 +180,7 @@ class Loop:
 
     def _run_stage(self, number: int) -> Stage:
         """Sample, score, train and evaluate, skipping the work that a killed run finished."""
+        self._discard_damaged_responses(number)
         folder = self._stages.unfinished(number)
         prompts = self._sample_and_score(number, folder)
         raw = [prompt.group(i) for i, prompt in enumerate(prompts, 1)]
@@ -186,7 +194,8 @@ class Loop:
                 rerun = f"(this attempt was moved to {self._stages.set_aside()})"
             raise ConfigError(
                 f"stage {number} has no training data: its {n_responses} sampled responses are "
-                "empty, truncated or unscored, or (in DPO) form no pair with different rewards; "
+                "empty, truncated or unscored (with `answer_only`, also if their reasoning never "
+                "ends), or (in DPO) form no pair with different rewards; "
                 "raise sampling.max_new_tokens or sampling.n, or start from a better policy, and "
                 f"run again {rerun}"
             )
@@ -214,6 +223,20 @@ class Loop:
         self._generator.model = self.policy_after(number)
         return stage
 
+    def _discard_damaged_responses(self, number: int) -> None:
+        """Restart a stage whose stored responses may lack reasoning tokens or pass their turn."""
+        path = self._stages.unfinished(number) / GENERATED_RESPONSES
+        if not self._generator.chat_format.needs_special_tokens or not path.exists():
+            return
+        with path.open() as lines:
+            first = json.loads(lines.readline())
+        if AS_WRITTEN not in first:
+            self._say(
+                f"stage {number} starts over, because an earlier release stored its responses "
+                "without the tokens that end the policy's reasoning or its turn"
+            )
+            self._stages.discard(number)
+
     def _sample_and_score(self, number: int, folder: Path) -> list[ScoredSamples]:
         """Generate and score a stage's responses, or load them if an earlier run stored them."""
         config = self.config
@@ -226,7 +249,8 @@ class Loop:
             seed = _sampling_seed(config.seed, number)
             samples = self._generator.sample(chats, config.sampling, seed, folder / RESPONSE_LOG)
             for drawn in samples:
-                yield {"responses": [(sample.text, sample.finished) for sample in drawn]}
+                responses = [(sample.text, sample.finished) for sample in drawn]
+                yield {"responses": responses, AS_WRITTEN: True}
 
         rows = _read_or_create(folder / GENERATED_RESPONSES, generated)
         (folder / RESPONSE_LOG).unlink(missing_ok=True)
@@ -297,7 +321,8 @@ class Loop:
         ]
         results = self._score_responses(pairs)
         rewards = [result.reward for result in results if isinstance(result, Score)]
-        if not rewards:
+        lacks_answers = Failure.UNFINISHED_REASONING in map(classify, results)
+        if not rewards and not lacks_answers:
             raise ConfigError(
                 "none of the policy's responses to the evaluation prompts could be scored; first "
                 f"error: {results[0]}"
@@ -309,7 +334,7 @@ class Loop:
         return replace(
             stage,
             kl=kl,
-            evaluation=_mean(rewards),
+            evaluation=_mean(rewards) if rewards else None,
             n_evaluated=len(rewards),
             scoring_version=self._version,
         )
@@ -371,7 +396,7 @@ class Loop:
                 score_options["fields"] = [prompt.row for prompt, _ in batch]
             if self._sends_groups:
                 score_options["groups"] = [i // n for i in range(len(batch))]
-            chats = [(prompt.messages, text) for prompt, text in batch]
+            chats = [self._tokenizer.read(prompt.messages, text) for prompt, text in batch]
             results = self._score(chats, **score_options)
             raise_retryable(results)
             all_results += results
@@ -390,6 +415,8 @@ class Loop:
     def _to_output_row(self, group: ResponseGroup) -> dict[str, Any]:
         """Convert a prompt's scored responses to a row like those of `reward-cluster annotate`."""
         row = self._to_raw_row(group)
+        restore = partial(self._tokenizer.restore_opening, group.prompt)
+        row["responses"] = list(map(restore, row["responses"]))
         return record(row, self.config.transforms) if self.config.transforms else row
 
     def _to_raw_row(self, group: ResponseGroup) -> dict[str, Any]:

@@ -9,6 +9,7 @@ generation.log and training processes to training.log.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -45,7 +46,6 @@ from cluster.rlhf.iterative.stages import Stage
 from cluster.rlhf.start import (
     PolicyReport,
     check_prompts,
-    has_stages,
     prepare_run_inputs,
     restore_settings,
     split_by_seed,
@@ -53,8 +53,6 @@ from cluster.rlhf.start import (
 from cluster.rlhf.toy_policy import GENERATED, prompts
 
 OnStage = Callable[[str, Stage], object]
-ENDS_TURNS = "ends_turns"
-"""A manifest key that the releases lack whose responses could run past the end of a turn."""
 LoopReport = PolicyReport  # The class's name in the first release.
 
 
@@ -156,10 +154,6 @@ def _run_seed(
             service.to_manifest() | identity.describe_service() if service else {}
         )
         source.chat_format = ChatFormat.of(start.model, start.tokenizer)
-        if _may_have_passed_turns(run.folder / name, source.chat_format):
-            _warn_about_stored_responses(run.folder / name, source.chat_format, say)
-        else:
-            made_from |= {ENDS_TURNS: True}
         score = pin_scorer(score, identity)
         training, evaluation = _split_prompts(config, main.seed, *start.prompts)
         loops_by_name = {
@@ -168,6 +162,7 @@ def _run_seed(
                 algorithm(settings, config),
                 run.folder / loop,
                 start.model,
+                start.tokenizer,
                 training,
                 evaluation,
                 score,
@@ -203,19 +198,6 @@ def _run_seed(
             broken=tuple(run.rejects.lines()),
             was_finished=was_finished,
         )
-
-
-def _may_have_passed_turns(folder: Path, chat_format: ChatFormat) -> bool:
-    is_earlier = has_stages(folder) and ENDS_TURNS not in read_manifest(folder)
-    return is_earlier and bool(chat_format.missing)
-
-
-def _warn_about_stored_responses(folder: Path, chat_format: ChatFormat, say: Say) -> None:
-    say(
-        "WARNING: This run was started by an earlier release, whose responses could run past "
-        f"{' or '.join(chat_format.missing)}, and it keeps those that it has stored. If the "
-        f"responses in {folder} go on with another turn, start a run with another `out`."
-    )
 
 
 def read_curve(path: Path) -> dict[str, list[Stage]]:
@@ -279,8 +261,9 @@ def draw(curves: Curves, path: Path) -> None:
 def _plot_runs(axes: Any, runs: Sequence[Sequence[Stage]], field: str, label: str) -> None:
     """Plot the mean of the runs with markers and, if there are several, each run as a thin line."""
     series = [[(s.stage, getattr(s, field)) for s in run] for run in runs]
-    if any(value is None for run in series for _, value in run):
+    if all(value is None for run in series for _, value in run):
         return
+    series = [[(stage, math.nan if v is None else v) for stage, v in run] for run in series]
     stages = [stage for stage, _ in series[0]]
     columns = zip(*([value for _, value in run] for run in series), strict=True)
     [line] = axes.plot(stages, [sum(c) / len(c) for c in columns], marker="o", label=label)

@@ -35,6 +35,7 @@ from cluster.rlhf.disk_space import KEPT_STAGE_CHECKPOINTS
 from cluster.rlhf.divergence import check_step, has_finite_weights, make_weights_error
 from cluster.rlhf.iterative.child_process import ChildProcess
 from cluster.rlhf.iterative.launch import build_launch_command, read_launch_file, split_batch
+from cluster.rlhf.iterative.written_rows import accept_token_ids, has_markup, tokenize_row
 from cluster.rlhf.policy import Policy, PolicyTokenizer, fetch_policy
 from cluster.rlhf.training.trainer import COLLECTIVE_TIMEOUT
 
@@ -208,6 +209,10 @@ def train(task: TrainingTask, say: Say) -> None:
     with (folder / "rows.jsonl").open() as lines:
         rows = [{name: row[name] for name in columns} for row in map(json.loads, lines)]
     tokenizer = PolicyTokenizer.load(task.policy)
+    make_trainer = library.SFTTrainer if task.sft else library.DPOTrainer
+    if has_markup(rows, tokenizer):
+        rows = [tokenize_row(row, tokenizer) for row in rows]
+        make_trainer = make_trainer if task.sft else accept_token_ids(make_trainer)
     make_settings = library.SFTConfig if task.sft else library.DPOConfig
     # DeepSpeed and FSDP need these settings before any model is loaded.
     settings = make_settings(**_build_trl_arguments(task, make_settings, tokenizer.max_tokens))
@@ -233,7 +238,7 @@ def train(task: TrainingTask, say: Say) -> None:
         )
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "`is_gradient_checkpointing`", FutureWarning)  # From TRL.
-        trainer = (library.SFTTrainer if task.sft else library.DPOTrainer)(
+        trainer = make_trainer(
             fetch_policy(task.policy),
             args=settings,
             train_dataset=Dataset.from_list(rows),
@@ -338,6 +343,8 @@ def _build_trl_arguments(task: TrainingTask, config_class: Any, max_tokens: int)
         "report_to": "none",
         "disable_tqdm": True,
     }
+    if task.sft is not None:
+        arguments["completion_only_loss"] = True
     if task.dpo is not None:
         arguments |= {
             "beta": task.dpo.beta,

@@ -87,7 +87,8 @@ class Stage(Stored):
 
     Attributes:
         stage: The stage number.
-        evaluation: Mean raw reward on the evaluation prompts after the stage.
+        evaluation: Mean raw reward on the evaluation prompts after the stage. None if every
+            response ended in its reasoning, and `answer_only` had nothing to rate.
         n_evaluated: Number of responses in that mean.
         first: Mean raw reward of each prompt's first candidate.
         mean: Mean raw reward of all candidates.
@@ -105,7 +106,7 @@ class Stage(Stored):
     """
 
     stage: int = 0
-    evaluation: float = 0.0
+    evaluation: float | None = 0.0
     n_evaluated: int = 0
     first: float | None = None
     mean: float | None = None
@@ -229,6 +230,10 @@ class StageStore:
         folder = self._unfinished(number)
         folder.mkdir(exist_ok=True)
         return folder
+
+    def discard(self, number: int) -> None:
+        """Delete the work of a stage in progress."""
+        shutil.rmtree(self._unfinished(number))
 
     def finish(self, stage: Stage, rows: Iterable[Mapping[str, Any]]) -> None:
         """Finish a stage by renaming its trained policy's folder to the stage's final path.

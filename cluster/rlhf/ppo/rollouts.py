@@ -29,7 +29,7 @@ from cluster.serving.client.actor_call import submit_scoring
 from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.serving.runtime.resources import check_fit, list_needs
 from cluster.serving.runtime.waiting import StartingWorkers, reporting_wait
-from cluster.types import Chat, Score
+from cluster.types import Chat, Conversation, Score
 
 Weights = Mapping[str, npt.NDArray[Any]]
 
@@ -75,7 +75,7 @@ class RolloutWorker:
         prompts: Sequence[Chat],
         sampling: Sampling,
         seed: int,
-    ) -> tuple[list[Rollout], list[tuple[Chat, str]]]:
+    ) -> tuple[list[Rollout], list[Conversation]]:
         """Sample `sampling.n` rollouts per prompt from the policy with the given `weights`.
 
         `version` identifies the weights. They are not loaded again if the previous call had the
@@ -96,7 +96,7 @@ class RolloutWorker:
             prompt_ids = tuple(self._policy.prompt_ids(prompt))
             for sample in drawn:
                 rollouts.append(Rollout(prompt_ids, sample.ids, sample.finished))
-                conversations.append((prompt, sample.text))
+                conversations.append(self._policy.read(prompt, sample.text))
         return rollouts, conversations
 
 

@@ -22,6 +22,7 @@ from typing import Any
 import ray
 
 from cluster.config import ClusterConfig
+from cluster.data.failure_kinds import Failure, classify
 from cluster.data.files.groups import Prompt, digest
 from cluster.data.files.jsonl import atomic_folder
 from cluster.data.transforms import apply_by_group
@@ -388,10 +389,11 @@ class _Loop:
             samples = [(one.response_ids, one.finished) for one in experience.rollouts]
             n = config.sampling.n
             warn_about_samples([samples[i : i + n] for i in range(0, len(samples), n)], self.say)
-        scored = self._check_scores(experience)
+        self._check_scores(experience)
+        scored = _list_rewards(experience.results)
         learning = time.perf_counter()
         groups = [index // config.sampling.n for index, _ in scored]
-        rewards = [score.reward for _, score in scored]
+        rewards = [reward for _, reward in scored]
         transformed = apply_by_group(rewards, groups, config.transforms).tolist()
         if config.random:
             Random(f"{seed} control").shuffle(transformed)
@@ -400,29 +402,46 @@ class _Loop:
         update = self.learner.update(rollouts, transformed, groups, shuffle)
         now = time.perf_counter()
         measured = asdict(update) | {"learning_s": now - learning, "step_s": now - began}
-        means = component_means(score for _, score in scored)
+        means = component_means(one for one in experience.results if isinstance(one, Score))
         return _build_step_row(
             step, experience, rewards, transformed, measured, means, self.scoring_version
         )
 
-    def _check_scores(self, experience: Experience) -> list[tuple[int, Score]]:
-        """Return the successful scores with the indices of their rollouts.
+    def _check_scores(self, experience: Experience) -> None:
+        """Report the responses that get no reward.
 
         Raises:
             ConfigError: If a score comes from another model.
             RewardError: If too many responses failed.
         """
-        scored = [(i, one) for i, one in enumerate(experience.results) if isinstance(one, Score)]
-        failed = [one for one in experience.results if isinstance(one, RewardError)]
+        errors = [one for one in experience.results if isinstance(one, RewardError)]
+        failed = [error for error in errors if not _lacks_answer(error)]
         for code, error in {error.code: error for error in reversed(failed)}.items():
             self.say(
                 f"a response could not be scored and is not trained on: {error} [{code}]. The run "
                 "aborts if all of a step's responses fail, or more than `ppo.max_failed_share`"
             )
-        if not scored or len(failed) > self.config.max_failed_share * len(experience.results):
+        n = len(experience.results)
+        if len(failed) == n or len(failed) > self.config.max_failed_share * n:
             raise failed[0]
         self.check_identity(experience.results)
-        return scored
+
+
+def _lacks_answer(result: Score | RewardError) -> bool:
+    return classify(result) is Failure.UNFINISHED_REASONING
+
+
+def _list_rewards(results: Sequence[Score | RewardError]) -> list[tuple[int, float]]:
+    """Return the index and the reward of each rollout to train on.
+
+    One that ends in its reasoning gets the lowest reward, so that the policy learns to answer.
+    """
+    lowest = min((one.reward for one in results if isinstance(one, Score)), default=0.0)
+    return [
+        (index, one.reward if isinstance(one, Score) else lowest)
+        for index, one in enumerate(results)
+        if isinstance(one, Score) or _lacks_answer(one)
+    ]
 
 
 def _build_step_row(

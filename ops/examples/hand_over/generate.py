@@ -28,12 +28,21 @@ def main() -> None:
     chats = [chat for chat, tokens in zip(chats, ids, strict=True) if len(tokens) < limit]
     print(f"skipped {len(prompts) - len(chats)} prompts that fill the model's {limit} tokens")
     end_of_turn = tokenizer.get_vocab()[args.end_of_turn]
-    sampling = SamplingParams(n=args.n, max_tokens=args.max_tokens, stop_token_ids=[end_of_turn])
+    sampling = SamplingParams(
+        n=args.n,
+        max_tokens=args.max_tokens,
+        stop_token_ids=[end_of_turn],
+        skip_special_tokens=False,
+        spaces_between_special_tokens=False,
+    )
     with args.out.open("w") as out:
         for chat, result in zip(chats, llm.chat(chats, sampling), strict=True):
             # A truncated response is left out, as in `raft` and `dpo`.
             texts = [one.text.strip() for one in result.outputs if one.finish_reason == "stop"]
-            if responses := list(filter(None, texts)):
+            # The chat template may open the reasoning, which the response then continues.
+            seen = tokenizer.decode(result.prompt_token_ids).rstrip()
+            opening = "<think>\n" if seen.endswith("<think>") else ""
+            if responses := [opening + text for text in texts if text]:
                 print(json.dumps({"prompt": chat, "responses": responses}), file=out)
 
 

@@ -16,7 +16,7 @@ from support.dying import killed_in
 from support.groups import read_lines, write_lines
 from support.serving import client_of, deployed
 
-from cluster import ClusterConfig, train_ppo
+from cluster import ClusterConfig, EngineConfig, OfflineScorer, train_ppo
 from cluster.config.loader import parse_config
 from cluster.errors import ConfigError, InvalidInput, NotReady
 from cluster.rewards.plan import RewardPlan
@@ -193,6 +193,23 @@ def test_unscored_responses_are_excluded_and_too_many_abort_the_run(settings, cl
         train(settings, altered(client, reject_a_third), chunk=6, max_failed_share=0.3)
 
 
+@pytest.mark.parametrize(("answered", "lowest"), [({0: -3.0, 5: 2.0}, -3.0), ({}, 0.0)])
+def test_a_response_that_ends_in_its_reasoning_gets_the_lowest_reward(
+    settings, client, answered, lowest
+):
+    def rate_answers(score, index, _):
+        return replace(score, reward=answered[index]) if index in answered else unanswered
+
+    scorer = OfflineScorer.load(EngineConfig(model="tiny", answer_only=True))
+    [unanswered] = scorer.score([("Hi", "<think>Hm")])
+
+    with patch.object(Learner, "update", autospec=True, side_effect=Learner.update) as update:
+        [row] = train(settings, altered(client, rate_answers), steps=1, chunk=6)
+
+    assert update.call_args.args[2] == [answered.get(index, lowest) for index in range(12)]
+    assert row.failed == 12 - len(answered)
+
+
 def test_rewards_of_another_model_abort_the_run(settings, client):
     with pytest.raises(ConfigError, match="another"):
         train(settings, altered(client, lambda score, *_: replace(score, revision="another")))
@@ -253,7 +270,9 @@ def test_both_the_raw_and_the_transformed_reward_are_logged(settings, client, un
 
 def test_the_control_learns_from_the_same_responses_with_their_rewards_shuffled(settings, client):
     grpo = PPO | {"steps": 1, "advantage_estimator": "grpo", "bf16": True}
-    config = parse_config(PpoRun, settings | {"ppo": grpo, "control": True})
+    config = parse_config(
+        PpoRun, settings | {"ppo": grpo, "control": True, "reward": {"model": "tiny"}}
+    )
 
     with (
         patch.object(run, "draw", DRAW),
