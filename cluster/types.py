@@ -279,6 +279,8 @@ class Encoding(Stored):
             may need one of them.
         images: The images that the model sees, in order. The tokens of each have a negative id,
             which comes from its digest. Only the full digest tells two images apart reliably.
+        n_leading_pads: Number of pad tokens that were removed from the start of the caller's ids.
+            It is added to each `Step.position`, but not sent to the service.
     """
 
     input_ids: TokenIds
@@ -290,6 +292,7 @@ class Encoding(Stored):
     adapter: str = ""
     n_padding: int = 0
     images: tuple[ImageFile, ...] = ()
+    n_leading_pads: int = 0
 
     @property
     def n_tokens(self) -> int:
@@ -394,7 +397,8 @@ class Step(Stored):
 
     Attributes:
         reward: The reward of the step.
-        position: Index of the token that ends the step, among the scored tokens.
+        position: Index of the token that ends the step, among the scored tokens. The left padding
+            of a caller's ids counts, unless they were truncated.
         text: The text of the step, without that token.
     """
 

@@ -257,7 +257,8 @@ class BatchScorer:
             encoding.input_ids, encoding.prompt_len
         ).outputs.tolist()
         texts = self.encoder.decode_steps(encoding, ends)
-        return tuple(map(Step, reading.steps, ends, texts))
+        positions = [encoding.n_leading_pads + end for end in ends]
+        return tuple(map(Step, reading.steps, positions, texts))
 
 
 def _is_finite(reading: HeadResult) -> bool:

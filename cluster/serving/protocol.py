@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -222,7 +222,7 @@ class BatchResult(Stored):
                 item.source.numerics,
                 None,
                 encoding.retemplated,
-                *(item.parts or Parts({}, ())),
+                *_count_leading_pads(item.parts or Parts({}, ()), encoding),
                 scoring_version=SCORING_VERSION,
                 encoder=settings[item.source][0],
                 head_settings=settings[item.source][1],
@@ -232,6 +232,14 @@ class BatchResult(Stored):
 
     def __len__(self) -> int:
         return len(self.rewards_N)
+
+
+def _count_leading_pads(parts: Parts, encoding: Encoding) -> Parts:
+    """Make the steps' positions index the caller's ids, whose padding no replica has seen."""
+    if not encoding.n_leading_pads:
+        return parts
+    steps = (replace(s, position=s.position + encoding.n_leading_pads) for s in parts.steps)
+    return parts._replace(steps=tuple(steps))
 
 
 def _to_item_result(score: Score | RewardError, arithmetic: str) -> ItemResult | RewardError:
