@@ -603,10 +603,6 @@ def _share_images(encodings: Sequence[Encoding]) -> tuple[tuple[ImageFile, ...],
     return tuple(tuple(known.setdefault(each, each) for each in e.images) for e in encodings)
 
 
-def get_scoring_version(revision: str) -> int:
-    return SCORING_VERSION
-
-
 def unquantized(revision: str) -> str:
     """Return `revision` without the suffix that marks quantized weights."""
     return revision.removesuffix("+fp8")

@@ -13,7 +13,7 @@ from huggingface_hub import hf_hub_download
 from support.checkpoints import edit_config, save_adapter
 from support.serve_command import run
 from support.serving import SHIPPED
-from support.trained import as_trained, configure, list_warnings
+from support.trained import as_trained, configure
 from trainers.reward_models import toys, train_trl
 from trainers.service import REPOSITORY, serving
 from transformers import AutoTokenizer
@@ -157,7 +157,7 @@ def test_a_service_gives_an_adapter_the_eos_that_its_base_skips(tmp_path):
 @pytest.mark.parametrize("lora", [None, LoraSettings()], ids=["full", "lora"])
 @pytest.mark.parametrize("pad_token", [None, toys.SPARE])
 @pytest.mark.parametrize("template", toys.TEMPLATES)
-def test_the_result_of_train_scores_as_in_training(tmp_path, caplog, template, pad_token, lora):
+def test_the_result_of_train_scores_as_in_training(tmp_path, template, pad_token, lora):
     toys.save_rows(tmp_path / "train.jsonl", read_pairs()[:4])
     toys.save_rows(tmp_path / "unseen.jsonl", toys.PAIRS)
     config = TrainConfig(
@@ -177,4 +177,3 @@ def test_the_result_of_train_scores_as_in_training(tmp_path, caplog, template, p
 
     expected = [pair.chosen for pair in judged] + [pair.rejected for pair in judged]
     assert rewards_of(scores) == as_trained(expected)
-    assert not list_warnings(caplog)

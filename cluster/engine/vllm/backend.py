@@ -27,7 +27,7 @@ from cluster.engine.checkpoint import (
 )
 from cluster.engine.checkpoint.formats import get_quantization_method
 from cluster.engine.device import compute_dtype, require_device, resolve_device
-from cluster.engine.encoding.ambiguities import warn_about_ambiguities
+from cluster.engine.encoding.ambiguities import require_trained_input
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.trained_padding import resolve_trained_padding
 from cluster.engine.known_answers import CHATS, AnswerSource
@@ -144,7 +144,7 @@ class VllmBackend:
         self.prompt_stats = PromptCacheStats()
         encoder = ChatEncoder.load(self._config)
         for adapter in (None, *build_adapter_configs(self._config).values()):
-            warn_about_ambiguities(encoder, self._config, adapter)
+            require_trained_input(encoder, self._config, adapter)
         progress.log.info("Loading %s with vLLM.", config.model)
         self._worker = WorkerProcess()
         trial = encode_trial(encoder)
