@@ -10,8 +10,6 @@ from typing import Any
 import numpy as np
 
 from cluster.data.files.trainer_logs import parse_number
-from cluster.data.response import Response, parse_response, split_reasoning
-from cluster.data.results import catch_invalid
 from cluster.data.serialized import deserialize
 from cluster.data.trainer_values import add_trainer_rewards
 from cluster.errors import RewardError, escape_controls
@@ -19,7 +17,7 @@ from cluster.rewards.effect import EffectRows, has_trainer_reward
 from cluster.rewards.effect_table import format_effects
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.substitutes import SubstituteCounts, describe_substitutes
-from cluster.types import Conversation, Score
+from cluster.types import Score
 
 SHARE_COLUMN = "reward_cluster"
 """The column of a trainer's log that has the service's total."""
@@ -41,8 +39,6 @@ class Proposal:
         self._values: dict[str, array[float]] = defaultdict(lambda: array("d"))
         self._is_recording = False
         self._has_share = False
-        self._missing_tag = ""
-        self._n_unmarked = 0
 
     def add(
         self,
@@ -66,15 +62,6 @@ class Proposal:
                 if component.value is not None and component.source.startswith("model "):
                     self._values[name].append(component.value)
 
-    def check_tags(self, conversations: Sequence[Conversation]) -> None:
-        """Look for signs that the log lacks the tag with which a template opened the reasoning."""
-        for conversation in conversations:
-            response = catch_invalid(parse_response, conversation)
-            if isinstance(response, Response) and not response.reasoning_content:
-                split = split_reasoning(response.text)
-                self._missing_tag = self._missing_tag or split.prefill
-                self._n_unmarked += split.reasoning is None
-
     def lines(self) -> list[str]:
         """Return the table of effects, and the range of each model's values."""
         effects = self._rows.measure()
@@ -84,12 +71,6 @@ class Proposal:
         warning = describe_substitutes(self._substitutes.to_sums(), "this log")
         if warning and not self._is_recording:  # A recording favours failed groups.
             lines.append(f"WARNING: {escape_controls(warning)}")
-        if self._missing_tag and self._n_unmarked:
-            lines.append(
-                f"WARNING: The log lacks the template's {self._missing_tag}, so cut-off reasoning "
-                f"counts as an answer, even with `answer_only` (responses without a tag: "
-                f"{self._n_unmarked:,}). Put that tag before each response, and rescore."
-            )
         if self._has_share:
             lines.append(
                 f"The log has the column {SHARE_COLUMN}, so its reward may include the service's. "

@@ -19,6 +19,7 @@ from cluster.data.files.jsonl import (
     row_writer,
     to_json_line,
 )
+from cluster.data.files.logged_reasoning import restore_opening_tags
 from cluster.data.files.reader import usable_rows
 from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.results import Scorer, raise_retryable
@@ -167,7 +168,7 @@ def score_file(
     """
     check_backend(config, app, url, fields)
     check_writable(out)
-    rows = usable_rows(source, lambda row: ask_of(row, columns))
+    rows = restore_opening_tags(usable_rows(source, lambda row: ask_of(row, columns)))
 
     def count(n_tokens: int) -> None:
         report.n_tokens += n_tokens

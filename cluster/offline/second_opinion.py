@@ -22,6 +22,7 @@ from cluster.data.files.columns import NAMES, Columns, column, normalize_name
 from cluster.data.files.formats import RowQuery, ask_of
 from cluster.data.files.groups import check_reward, read_rewards
 from cluster.data.files.jsonl import BrokenRow, Row, check_writable, row_writer, to_json_line
+from cluster.data.files.logged_reasoning import restore_opening_tags
 from cluster.data.files.reader import usable_rows
 from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.files.row_reports import make_report
@@ -126,7 +127,7 @@ def rescore_file(
     check_backend(config, app, url, fields)
     check_writable(out)
     parse = partial(_parse_row, by=by, columns=columns, names=fields)
-    rows = usable_rows(source, parse)
+    rows = restore_opening_tags(usable_rows(source, parse))
     scorer = open_scorer(config, app, url, api_key, patience_s, adapter, on_tokens)
     opinion = SecondOpinion(scorer.identity.model or app or url or "")
     functions = RecordedFunctions(scorer.fetch_inputs)
@@ -151,7 +152,6 @@ def rescore_file(
                     group = value.get(GROUP_COLUMN, opinion.n_rows)
                     own_fields = [one.fields for one in each.recorded]
                     proposal.add(each.value, group, each.rewards, own_fields, scores)
-                    proposal.check_tags(each.query.conversations)
                 elif isinstance(row, Row) and has_recorded_ids(row.value):
                     value = _add_errors(opinion, row, [])
                     opinion.n_skipped += 1

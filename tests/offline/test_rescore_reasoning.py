@@ -1,21 +1,64 @@
-"""`rescore` on a log in which half of the responses end in their reasoning."""
+"""`score` and `rescore` on TRL's log, which lacks the tag that the policy's template opened."""
 
 import json
 
 import pytest
 
-from cluster import EngineConfig
+from cluster import EngineConfig, score_file
 from cluster.offline.second_opinion import rescore_file
+
+CONFIG = EngineConfig(model="tiny", numerics="reference", answer_only=True)
+
+
+def write_log(path, responses, store=lambda messages: messages):
+    rows = (
+        {
+            "step": 1,
+            "prompt": store([{"role": "user", "content": "7 + 5?"}]),
+            "completion": store([{"role": "assistant", "content": response}]),
+            "right": 1.0,
+            "advantage": 0.0,
+        }
+        for response in responses
+    )
+    path.write_text("\n".join(map(json.dumps, rows)))
+    return str(path)
+
+
+def list_rated(path, key):
+    return [json.loads(line).get(key) is not None for line in path.read_text().splitlines()]
+
+
+@pytest.mark.parametrize("store", [list, json.dumps])
+@pytest.mark.parametrize(("run", "key"), [(score_file, "reward"), (rescore_file, "other_reward")])
+def test_cut_off_reasoning_is_not_rated_as_an_answer(tmp_path, run, key, store):
+    log = write_log(tmp_path / "log.jsonl", ["Hm", "Hm.</think>12"] * 2, store)
+
+    run(log, tmp_path / "out.jsonl", CONFIG)
+
+    assert list_rated(tmp_path / "out.jsonl", key) == [False, True] * 2
 
 
 @pytest.mark.parametrize(
-    ("tag", "words"), [("", "lacks the template's <think>"), ("<think>", "4 of 8 samples")]
+    "others",
+    [
+        ["Hm.</think>12"],
+        ["Hm.</think>12"] * 2 + ["12"] * 40,
+        ["Hm.</think>12"] * 2 + ["<think>Hm.</think>12"] * 3,
+    ],
 )
-def test_cut_off_reasoning_gets_a_warning(tmp_path, tag, words):
-    responses = [f"{tag}Hm.</think>12", f"{tag}Hm"] * 4
-    log = tmp_path / "log.jsonl"
-    log.write_text(json.dumps({"prompt": "7 + 5?", "responses": responses, "rewards": [1, 0] * 4}))
-    config = EngineConfig(model="tiny", numerics="reference", answer_only=True)
-    lines = rescore_file(str(log), tmp_path / "out.jsonl", config).effects
+def test_a_policys_own_slips_do_not_turn_other_answers_into_reasoning(tmp_path, others):
+    log = write_log(tmp_path / "log.jsonl", ["12", *others])
+
+    rescore_file(log, tmp_path / "out.jsonl", CONFIG)
+
+    assert all(list_rated(tmp_path / "out.jsonl", "other_reward"))
+
+
+def test_rescore_says_how_many_responses_ended_in_their_reasoning(tmp_path):
+    log = write_log(tmp_path / "log.jsonl", ["Hm.</think>12", "Hm"] * 4)
+
+    lines = rescore_file(log, tmp_path / "out.jsonl", CONFIG).effects
+
     [warning] = [line for line in lines if line.startswith("WARNING")]
-    assert words in warning
+    assert "4 of 8 samples" in warning

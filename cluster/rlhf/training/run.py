@@ -133,11 +133,9 @@ def train_reward_model(
             _claim(requested, compute_revision(checkpoint), data.digest, has_progress, say)
         if legacy and start.bos == "strip":
             say(
-                "WARNING: This run was started by an earlier release that stripped the chat "
-                "template's BOS tokens, and the run keeps those token ids. Models that it saves "
-                "from now on are served that way automatically. If it saved a model before the "
-                "upgrade, serve that one with `--bos strip`. For a model that matches plain "
-                "Transformers, train again with another output folder (`out`)."
+                "This run began in a release that deleted the chat template's BOS tokens. It keeps "
+                "those token ids, and its models are served with them. For a model that matches "
+                "plain Transformers, train again with another output folder (`out`)."
             )
         accelerator.wait_for_everyone()
         planned = n_steps(len(data.training), config.pairs_per_step, config.epochs)
