@@ -37,7 +37,7 @@ from cluster.rlhf.toy_policy import prompts as prompts
 from cluster.rlhf.toy_policy import starting_policy as starting_policy
 from cluster.types import Stored
 
-REWARD_SETTINGS = ("head", "bos", "chat_template", "label", "activation")
+REWARD_SETTINGS = ("head", "bos", "chat_template", "label", "activation", "pad_token")
 """Engine settings that change the rewards without changing the model's revision. A resumed run must
 keep them."""
 C = TypeVar("C", bound=PolicyRun)

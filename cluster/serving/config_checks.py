@@ -29,7 +29,7 @@ VLLM_SETTINGS = frozenset(
     {"model", "revision", "adapters", "device", "tensor_parallel", "dtype", "compute", "numerics"}
     | {"head_dtype", "layers", "prompt_cache_mib", "gpu_memory_utilization", "max_tokens"}
     | {"token_budget", "bos", "truncate", "retemplate", "chat_template", "policy"}
-    | {"trust_remote_code", "answer_only"}
+    | {"trust_remote_code", "answer_only", "pad_token"}
 )
 """The engine settings that apply with `replica.backend: vllm`. The others must not be set."""
 _NOT_WITH_VLLM = {

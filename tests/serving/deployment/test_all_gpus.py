@@ -18,7 +18,7 @@ def plan(tmp_path, monkeypatch, gpus, labelled=(), size=1):
     monkeypatch.setattr("ray.nodes", lambda: nodes)
     file = tmp_path / "rewards.yaml"
     file.write_text("replica: {shared_gpus: all}")
-    schema = load_config_file(file, {"engine": {"tensor_parallel": size}})
+    schema = load_config_file(file, {"engine": {"model": "tiny", "tensor_parallel": size}})
     lines = []
     with pytest.raises(InterruptedError):
         start_service(schema, Mock(side_effect=InterruptedError), 1, lines.append)
