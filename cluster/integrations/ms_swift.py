@@ -22,11 +22,10 @@ from typing import Any
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.trainer_values import COMPLETION, TEXT
 from cluster.errors import InvalidInput
-from cluster.integrations.answer_only import NAME_THE_POLICY, check_unmarked
 from cluster.integrations.function_inputs import offer_columns
 from cluster.integrations.groups import failing_together, score_groups
 from cluster.integrations.loop_client import Results
-from cluster.integrations.media import attach_media, fetch_plan, list_routed, select_media
+from cluster.integrations.media import attach_media, needs_media, select_media
 from cluster.integrations.progress import get_trainer_progress
 from cluster.integrations.samples import (
     add_tools,
@@ -73,7 +72,6 @@ class RewardCluster:
             results = score_groups(hook_service().score, chats, prompts, self.group_size, **options)
         else:
             results = hook_service().score(chats, **options)
-        _check_reasoning(chats, completions)
         return self._select_rewards(results)
 
     def _build_request(
@@ -93,15 +91,9 @@ class RewardCluster:
     ) -> list[Any]:
         names = [n for n in MEDIA_COLUMNS if n not in self.ignore and columns.get(n) is not None]
         rows = [select_media({name: columns[name][i] for name in names}) for i in range(len(chats))]
-        if not any(rows):
-            return chats
-        plan = fetch_plan(hook_service())
-        if plan:
-            affected = plan.blind_names | plan.image_judges
-            for i, row in enumerate(fields):
-                names = [self.component] if self.component else list_routed(plan, row)
-                if affected.isdisjoint(plan.add_conditions(names)):
-                    rows[i] = {}
+        for i, row in enumerate(fields):
+            if rows[i] and not needs_media(hook_service(), row, self.component):
+                rows[i] = {}
         pairs = zip(chats, rows, strict=True)
         return [catch_invalid(attach_media, *pair, hook_service()) for pair in pairs]
 
@@ -121,17 +113,7 @@ class AsyncRewardCluster(RewardCluster):
             self._build_request, completions, messages, columns
         )
         results = await hook_service().score_async(chats, **options)
-        await asyncio.to_thread(_check_reasoning, chats, completions)
         return self._select_rewards(results)
-
-
-def _check_reasoning(chats: Sequence[Conversation], completions: Sequence[str]) -> None:
-    """ms-swift keeps the prefill and special tokens, so only unknown tokens can hide reasoning."""
-    if hook_service().converter is None:
-        pairs = zip(chats, completions, strict=True)
-        with_tokens = [chat for chat, text in pairs if "<|" in str(text)]
-        cause = "a response has special tokens of an unknown chat template"
-        check_unmarked(hook_service(), with_tokens, cause, NAME_THE_POLICY)
 
 
 def _build_chats(completions: Sequence[str], messages: Any) -> list[Conversation]:

@@ -7,7 +7,8 @@ Then set `data.default.env_name: reward_cluster` and add a section `env.reward_c
 config; see `RewardModel` for its keys.
 
 NeMo-RL's data processors put the policy's templated prompt into the user message. This module
-parses it back into messages.
+parses it back into messages. NeMo-RL's `calculate_rewards` passes only roles and texts, so only a
+rollout loop that keeps `token_ids` gets the special tokens restored.
 
 The interface follows `math_hf_data_processor` in nemo_rl/data/processors.py, `EnvironmentInterface`
 in nemo_rl/environments/interfaces.py, the return value of `RewardModelEnvironment`, and
@@ -28,16 +29,11 @@ from cluster.data.converter import BUILT_IN, Converter, Reading
 from cluster.data.final_answer import has_reasoning
 from cluster.data.results import catch_invalid
 from cluster.data.text.generation import continue_turn, strip_empty_reasoning
-from cluster.integrations.answer_only import (
-    NAME_THE_POLICY,
-    TagAttempt,
-    check_unmarked,
-    choose_chat,
-    fetch_tag_readers,
+from cluster.integrations.policy_tokens import (
+    PolicyTokens,
+    find_policy_tokens,
+    restore_special_tokens,
 )
-from cluster.integrations.dropped_tags import has_droppable_tags
-from cluster.integrations.policy_text import find_policy
-from cluster.integrations.policy_tokens import restore_special_tokens
 from cluster.integrations.samples import messages_to_conversation, select_fields, to_messages
 from cluster.integrations.service import hook_service
 from cluster.serving.phase_mark import find_marked_phase
@@ -95,20 +91,12 @@ class RewardModel:
         n = len(message_log_batch)
         rows = [select_fields(info, self._fields) for info in metadata] if self._fields else None
         converter = self._service.converter or BUILT_IN
-        policy = find_policy(self._policy)
-        chats = [catch_invalid(_convert_log, log, converter) for log in message_log_batch]
-        if policy and (readers := fetch_tag_readers(self._service)):
-            for i, log in enumerate(message_log_batch):
-                with TagAttempt(readers, has_droppable_tags(converter)):
-                    tagged = [_restore_reasoning(each, policy) for each in log]
-                    restored = catch_invalid(_convert_log, tagged, converter)
-                    chats[i] = choose_chat(self._service, readers, chats[i], restored)
+        has_ids = any("token_ids" in message for log in message_log_batch for message in log)
+        policy = find_policy_tokens(self._policy, has_ids) if has_ids else None
+        chats = [catch_invalid(_convert_log, log, converter, policy) for log in message_log_batch]
         columns = self._service.rewards_by_name(
             chats, self._failed, self._components, rows, find_marked_phase(metadata or ())
         )
-        if not policy:
-            cause = "NeMo-RL's token ids cannot be decoded without the policy's tokenizer"
-            check_unmarked(self._service, chats, cause, NAME_THE_POLICY)
         rewards = columns.pop("")
         tensors = {
             f"reward/{name}": torch.tensor(values, dtype=torch.float32)
@@ -158,16 +146,15 @@ def register(name: str = NAME) -> None:
     environments.register_env(name, actor_path)
 
 
-def _restore_reasoning(message: Mapping[str, Any], policy: str) -> Mapping[str, Any]:
+def _restore_reasoning(message: Mapping[str, Any], policy: PolicyTokens) -> Mapping[str, Any]:
     """Return a message with the reasoning that only its special tokens mark, if it has any."""
-    from cluster.engine.encoding.policy import load_policy, load_policy_tokenizer
-
     ids = message.get("token_ids")
     text = message.get("content")
     if message.get("role") != "assistant" or ids is None or not isinstance(text, str):
         return message
-    written = restore_special_tokens(load_policy_tokenizer(policy), ids, text)
-    generation = load_policy(policy).generation
+    written = restore_special_tokens(policy.tokenizer, ids, text)
+    assert policy.converter.policy is not None
+    generation = policy.converter.policy.generation
     body = generation.strip_stops(written or "")
     turn = generation.read(body)
     # A channel's reasoning may be empty. A `</think>` stays, to close the prompt's tag.
@@ -175,12 +162,16 @@ def _restore_reasoning(message: Mapping[str, Any], policy: str) -> Mapping[str, 
     return {**message, **turn} if has_channel or has_reasoning(turn) else message
 
 
-def _convert_log(log: Sequence[Mapping[str, Any]], converter: Converter) -> Conversation | Reading:
+def _convert_log(
+    log: Sequence[Mapping[str, Any]], converter: Converter, policy: PolicyTokens | None
+) -> Conversation | Reading:
     """Convert NeMo-RL's message log to a conversation, and parse templated prompts into messages.
 
     Raises:
         InvalidInput: A prompt uses a chat template that cannot be parsed.
     """
+    if policy:
+        log = [_restore_reasoning(message, policy) for message in log]
     messages = to_messages(log)
     match messages:
         case [

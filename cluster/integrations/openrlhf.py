@@ -30,7 +30,7 @@ from cluster.data.text.query import split_query
 from cluster.data.trainer_values import PROMPT, QUERY, add_trainer_rewards, get_pair_values
 from cluster.errors import IncompleteInput
 from cluster.integrations.function_inputs import Offer, offer_to
-from cluster.integrations.media import fetch_plan, list_routed
+from cluster.integrations.media import needs_media
 from cluster.integrations.policy_text import find_converter, score_samples
 from cluster.integrations.service import (
     HookService,
@@ -38,7 +38,6 @@ from cluster.integrations.service import (
     build_call_options,
     hook_service,
 )
-from cluster.rewards.media import describe_unseen_media, log_unseen_media, may_need_media
 from cluster.serving.calls import Fields
 from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 from cluster.types import Conversation
@@ -115,18 +114,14 @@ def reward_func_of(
         client = service or hook_service()
         score = client.score
         # Only the query shows that these samples have media, and the service gets the prompt.
-        expanded = [i for i, chat in enumerate(chats) if isinstance(chat, ExpandedPair)]
-        plan = fetch_plan(client) if expanded and isinstance(client, HookService) else None
-        for i in expanded:
-            row = rows[i] if rows else {}
-            if plan and plan.image_judges.intersection(list_routed(plan, row)):
+        for i, chat in enumerate(chats):
+            if not isinstance(chat, ExpandedPair):
+                continue
+            if not is_service or needs_media(client, rows[i] if rows else {}):
                 chats[i] = IncompleteInput(NO_PIXELS)
         options |= offer_to(score, partial(_list_offers, queries, prompts, labels, chats))
         converter = find_converter(policy)
         results = score_samples(score, chats, converter, takes_fields, **options)
-        unseen = list(filter(may_need_media, (results[i] for i in expanded)))
-        if unseen:
-            log_unseen_media(describe_unseen_media(plan, unseen))
         selected = columns.select_each(results, failed, components)
         logs = {name: torch.tensor(each, dtype=torch.float32) for name, each in selected.items()}
         rewards = logs.pop("")

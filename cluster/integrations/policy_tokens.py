@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
 from cluster.data.converter import Converter
+from cluster.errors import ConfigError
+from cluster.integrations.policy_text import POLICY_VARIABLE, find_converter, find_policy
 
 
 class PolicyTokens:
@@ -40,6 +43,39 @@ class PolicyTokens:
 
     def decode(self, ids: Sequence[int]) -> str:
         return decode_ids(self.tokenizer, ids)
+
+    def strip_stops(self, written: str) -> str:
+        """Remove the stop and padding tokens at the end of a decoded turn."""
+        assert self.converter.policy is not None
+        return self.converter.policy.generation.strip_stops(written)
+
+
+@lru_cache(maxsize=4)
+def load_policy_tokens(name: str) -> PolicyTokens:
+    """Load the tokenizer of a policy's Hub name or folder. Raises ConfigError."""
+    from cluster.engine.encoding.policy import find_eos_ids, find_stop_ids, load_policy_tokenizer
+
+    find_converter(name)  # This loads the tokenizer under a lock.
+    tokenizer = load_policy_tokenizer(name)
+    model = tokenizer.name_or_path
+    return PolicyTokens(tokenizer, stop_ids=find_stop_ids(model), eos_ids=find_eos_ids(model))
+
+
+def find_policy_tokens(name: str | None, has_ids: bool) -> PolicyTokens | None:
+    """Return the tokenizer of the policy `name`, or of `REWARD_CLUSTER_POLICY` if that is None.
+
+    The name "" asks for the trainer's text, and gives None.
+
+    Raises:
+        ConfigError: The trainer has passed token ids, and no policy is named.
+    """
+    name = find_policy(name)
+    if name is None and has_ids:
+        raise ConfigError(
+            "the trainer passes token ids without their tokenizer, and its text may lack the tags "
+            f"of the reasoning; set {POLICY_VARIABLE} to the policy's Hub name or folder"
+        )
+    return load_policy_tokens(name) if name else None
 
 
 def decode_ids(tokenizer: Any, ids: Sequence[int]) -> str:

@@ -17,10 +17,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from cluster.integrations.answer_only import check_unmarked
-from cluster.integrations.samples import build_conversation, select_fields
+from cluster.data.results import catch_invalid
+from cluster.integrations.policy_tokens import find_policy_tokens
+from cluster.integrations.samples import build_conversation, select_fields, to_messages
 from cluster.integrations.service import hook_service
+from cluster.integrations.turn_reader import TurnReader
 from cluster.serving.phase_mark import find_marked_phase
+from cluster.types import Conversation
+
+_PASS_THE_VARIABLES = (
+    "add `chat_template_kwargs` to the `kwargs` of `register`, with the value of SkyRL's "
+    "`generator.chat_template_kwargs`"
+)
 
 
 class SingleTurn:
@@ -36,6 +44,8 @@ class SingleTurn:
               as one that is too long. By default, the error is raised.
             - `components`: Names from the service's `rewards` config to log alongside the total.
             - `fields`: The dataset columns that the service's rules, functions and judges need.
+            - `policy`, `chat_template_kwargs`: The policy's Hub name or folder, and the variables
+              of its chat template. They show whether a response starts inside `<think>`.
     """
 
     def __init__(
@@ -48,29 +58,28 @@ class SingleTurn:
         self._components = tuple(settings.get("components", ()))
         self._row = select_fields(extras or {}, settings.get("fields", ()))
         self._phase = find_marked_phase([extras])
+        policy = find_policy_tokens(settings.get("policy"), has_ids=False)
+        variables = settings.get("chat_template_kwargs")
+        self._reader = policy and TurnReader(policy, variables, _PASS_THE_VARIABLES)
         self._prompt: list[Any] = []
         self._metrics: dict[str, float | None] = {}
 
     def init(self, prompt: Sequence[Any]) -> tuple[Sequence[Any], dict[str, Any]]:
         """Store the prompt and return it unchanged."""
         self._prompt = list(prompt)
+        if self._reader:
+            self._reader.check(to_messages(prompt))
         return prompt, {}
 
     def step(self, action: str) -> dict[str, Any]:
         """Score `action` as the response to the prompt, and end the episode."""
-        chats = [build_conversation(self._prompt, action)]
+        chats = [catch_invalid(self._build_chat, action)]
         columns = self._service.rewards_by_name(
             chats,
             self._failed,
             self._components,
             [self._row] if self._row else None,
             self._phase,
-        )
-        check_unmarked(
-            self._service,
-            chats,
-            "SkyRL passes neither token ids nor the templated prompt to an environment",
-            "use a chat template with which the policy writes `<think>` itself",
         )
         [reward] = columns[""]
         self._metrics = {f"reward/{name}": columns[name][0] for name in self._components}
@@ -81,6 +90,10 @@ class SingleTurn:
             "metadata": dict(self._metrics),
             "postprocessed_action": None,  # Any text here replaces the sampled tokens.
         }
+
+    def _build_chat(self, action: str) -> Conversation:
+        response = [self._reader.read(self._prompt, action)] if self._reader else action
+        return build_conversation(self._prompt, response)
 
     def get_metrics(self) -> dict[str, float | None]:
         """Return the components of the last reward, which SkyRL logs."""

@@ -14,44 +14,38 @@ pass one sample or a list, and `Sample` in slime/utils/types.py.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from itertools import pairwise
 from typing import Any, Literal
 
 import numpy as np
 
-from cluster.data.converter import Converter, Reading
+from cluster.data.converter import Converter
 from cluster.data.fields import label_fields
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import (
     decode_by_author,
     read_masked_rollout,
     read_rollout,
-    warn_about_replies,
 )
-from cluster.data.text.generation import THINK, trial_reading
-from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT, UNSENT, add_trainer_rewards
+from cluster.data.text.generation import THINK
+from cluster.data.trainer_values import OVERSIZED, PROMPT, SAMPLE, TEXT, UNSENT, add_trainer_rewards
 from cluster.errors import ConfigError
-from cluster.integrations.answer_only import (
-    TagAttempt,
-    check_unmarked_async,
-    choose_chat,
-    fetch_tag_readers,
-)
-from cluster.integrations.dropped_tags import has_droppable_tags, is_plain_answer
 from cluster.integrations.function_inputs import Offer, offer_to
-from cluster.integrations.media import Media, attach_media, fetch_plan, select_media, takes_images
+from cluster.integrations.media import attach_media, needs_media, select_media
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
-from cluster.integrations.readers import Readers
+from cluster.integrations.policy_tokens import decode_ids, restore_special_tokens
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
-from cluster.rewards.media import describe_unseen_media, log_unseen_media, may_need_media
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.phase_mark import find_marked_phase, unwrap_label
+
+logger = logging.getLogger(__name__)
 
 SENT_ATTRIBUTES = (
     *("index", "group_index", "status", "response_length"),
@@ -65,7 +59,6 @@ MAX_ATTRIBUTE_BITS = 14_000
 SURROGATE = re.compile(r"[\ud800-\udfff]")
 PROMPT_END_TOKENS = 64
 """How much of the prompt that the policy saw is decoded to find its prefill."""
-_SET_POLICY = "set `policy` to a tokenizer with the same vocabulary"
 
 
 async def reward_func(args: Any, samples: Any, *, trainer_rewards: Any = None, **_: Any) -> Any:
@@ -106,21 +99,19 @@ def reward_func_of(
         default = os.environ.get(POLICY_VARIABLE, getattr(args, "hf_checkpoint", None))
         name = default if policy is None else policy
         client = service or hook_service()
-        media = [select_media(getattr(each, "multimodal_inputs", None)) for each in batch]
-        plan = await asyncio.to_thread(fetch_plan, client) if any(media) else None
-        shows_images = any(media) and await asyncio.to_thread(takes_images, client)
-
-        def read(sample: Any, own: Media) -> Any:
-            chat = _read_sample(args, name, sample, client)
-            return attach_media(chat, own, client) if shows_images else chat
-
-        chats: list[Any] = await asyncio.to_thread(
-            lambda: [catch_invalid(read, *pair) for pair in zip(batch, media, strict=True)]
-        )
         rows = [
             select_fields(each.metadata, fields) | label_fields(unwrap_label(each.label))
             for each in batch
         ]
+
+        def read(sample: Any, row: Mapping[str, Any]) -> Any:
+            chat = _read_sample(args, name, sample)
+            media = select_media(getattr(sample, "multimodal_inputs", None))
+            return attach_media(chat, media, client) if media and needs_media(client, row) else chat
+
+        chats: list[Any] = await asyncio.to_thread(
+            lambda: [catch_invalid(read, *pair) for pair in zip(batch, rows, strict=True)]
+        )
         phase = find_marked_phase(each.metadata for each in batch)
         phase = phase or find_marked_phase(each.label for each in batch)
         sent = add_trainer_rewards(rows, trainer_rewards, len(batch))
@@ -129,14 +120,7 @@ def reward_func_of(
         if batch is samples and getattr(args, "group_rm", False):
             options["groups"] = [0] * len(batch)
         results = await client.score_async(chats, **options)
-        # Earlier releases scored the text alone, so media that no reward gets is not an error.
-        unsent = [r for r, own in zip(results, media, strict=True) if own and may_need_media(r)]
-        if unsent and not shows_images:
-            log_unseen_media(describe_unseen_media(plan, unsent))
         rewards = client.columns.select(results, failed)
-        if not name:
-            cause = "slime's token ids cannot be decoded without the policy's tokenizer"
-            await check_unmarked_async(client, chats, cause, _SET_POLICY)
         return rewards if batch is samples else rewards[0]
 
     return reward_cluster
@@ -157,7 +141,9 @@ def _select_attributes(sample: Any) -> dict[str, Any]:
     sent |= {name: getattr(sample, name) for name in SENT_ATTRIBUTES if hasattr(sample, name)}
     if "status" in sent:
         sent["status"] = getattr(sent["status"], "value", sent["status"])
-    return sent | {UNSENT: sorted(others.keys() - sent.keys())}
+    unsent = sorted(others.keys() - sent.keys())
+    oversized = [name for name in unsent if isinstance(others[name], str)]
+    return sent | {UNSENT: unsent, OVERSIZED: oversized}
 
 
 def _is_plain(value: Any) -> bool:
@@ -170,14 +156,12 @@ def _is_plain(value: Any) -> bool:
     return value is None or isinstance(value, np.integer | np.bool_)
 
 
-def _read_sample(args: Any, policy: str | None, sample: Any, service: HookService) -> Sample:
+def _read_sample(args: Any, policy: str | None, sample: Any) -> Sample:
     converter = find_converter(policy)
     mask = list(sample.loss_mask or ())
     n_replies = sum(bool(a and not b) for a, b in pairwise(mask))
     if converter is None:
-        if n_replies:
-            cause = "slime's loss mask cannot be applied without the policy's tokenizer"
-            warn_about_replies(cause, _SET_POLICY)
+        _check_text_is_whole(args, sample)
         return build_conversation(sample.prompt, sample.response)
     is_text = isinstance(sample.prompt, str)
     prompt, messages = (sample.prompt, None) if is_text else ("", list(sample.prompt))
@@ -185,42 +169,45 @@ def _read_sample(args: Any, policy: str | None, sample: Any, service: HookServic
     n_prompt = len(ids) - (len(mask) or getattr(sample, "response_length", 0))
     if not ids or n_prompt < 0:
         return read_rollout(converter, prompt, sample.response, n_replies, messages)
-    decode = _load_decoder(getattr(args, "hf_checkpoint", None), policy or "")
+    tokenizer = _load_tokenizer(getattr(args, "hf_checkpoint", None), policy or "")
+    decode = partial(decode_ids, tokenizer)
     hides_replies = bool(mask) and not mask[0] and _has_environment(args, sample)
     if hides_replies:
-        warn_about_replies(
-            "the start of a rollout is masked, which hides any reply without turn markers there",
-            "do not pass --mask-offpolicy-in-partial-rollout",
-        )
-
-    def read(prompt: str, response: str) -> Reading:
-        if not (hides_replies or n_replies):
-            return read_rollout(converter, prompt, response, 0, messages)
+        _warn_about_masked_start()
+    if 0 < n_prompt < len(ids):
+        if is_text:
+            seen = decode(ids[max(n_prompt - PROMPT_END_TOKENS, 0) : n_prompt])
+            prompt = _remove_unseen_prefill(converter, prompt, seen)
+        else:
+            prompt = decode(ids[:n_prompt])
+    if hides_replies or n_replies:
         pieces = decode_by_author(decode, ids[n_prompt:], mask)
         return read_masked_rollout(converter, prompt, pieces, messages, hides_replies=hides_replies)
+    written = restore_special_tokens(tokenizer, ids[n_prompt:], sample.response)
+    return read_rollout(converter, prompt, written or sample.response, 0, messages)
 
-    if not 0 < n_prompt < len(ids):
-        return read(prompt, sample.response)
-    seen = decode(ids[max(n_prompt - PROMPT_END_TOKENS, 0) : n_prompt])
-    prompt = _remove_unseen_prefill(converter, prompt, seen)
-    lacks_prefill = not is_text and seen.rstrip().endswith(THINK)
-    lacks_tokens = getattr(args, "rollout_skip_special_tokens", False)
-    readers = fetch_tag_readers(service) if lacks_prefill or lacks_tokens else None
-    if readers is None:
-        return read(prompt, sample.response)
 
-    written = decode(ids[n_prompt:])
-    tagged_prompt = decode(ids[:n_prompt]) if lacks_prefill else prompt
-    tagged_response = written if lacks_tokens else sample.response
-    if readers is Readers.ANSWER_ONLY:
-        return read(tagged_prompt, tagged_response)
-    with trial_reading():
-        sent = read(prompt, sample.response)
-    if is_plain_answer(converter, written):
-        return sent
-    with TagAttempt(readers, lacks_prefill or has_droppable_tags(converter)):
-        return choose_chat(service, readers, sent, read(tagged_prompt, tagged_response))
-    return sent
+def _check_text_is_whole(args: Any, sample: Any) -> None:
+    """Raise ConfigError if only the token ids show what the policy wrote."""
+    if getattr(args, "rollout_skip_special_tokens", False):
+        loss = "--rollout-skip-special-tokens removes the tags of the reasoning"
+    elif sample.loss_mask and _has_environment(args, sample):
+        loss = "only the loss mask tells a tool's output from the policy's words"
+    else:
+        return
+    raise ConfigError(
+        f"slime's hook needs the policy's tokenizer, because {loss}; set `policy` to a tokenizer "
+        "with the same vocabulary"
+    )
+
+
+@cache
+def _warn_about_masked_start() -> None:
+    logger.warning(
+        "A tool's output may be scored as the policy's words, because the start of a rollout is "
+        "masked, which hides any reply without turn markers there. To prevent this, do not pass "
+        "--mask-offpolicy-in-partial-rollout."
+    )
 
 
 def _has_environment(args: Any, sample: Any) -> bool:
@@ -237,12 +224,11 @@ def _remove_unseen_prefill(converter: Converter, prompt: str, seen: str) -> str:
 
 
 @lru_cache(maxsize=4)
-def _load_decoder(checkpoint: str | None, policy: str) -> Callable[[Sequence[int]], str]:
-    """Return a decoder for slime's ids, which are the checkpoint's even if `policy` is another."""
+def _load_tokenizer(checkpoint: str | None, policy: str) -> Any:
+    """Return the tokenizer of slime's ids, which is the checkpoint's even if `policy` differs."""
     from cluster.engine.encoding.policy import load_policy_tokenizer
 
     try:
-        tokenizer = load_policy_tokenizer(checkpoint or policy)
+        return load_policy_tokenizer(checkpoint or policy)
     except ConfigError:
-        tokenizer = load_policy_tokenizer(policy)
-    return partial(tokenizer.decode, clean_up_tokenization_spaces=False)
+        return load_policy_tokenizer(policy)

@@ -34,7 +34,7 @@ from cluster.integrations.groups import failing_together, is_distributed, score_
 from cluster.integrations.progress import get_trainer_progress
 from cluster.integrations.samples import select_batch_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
-from cluster.integrations.trl_chats import build_chats, warn_without_ids
+from cluster.integrations.trl_chats import build_chats
 
 
 def reward_cluster(
@@ -50,7 +50,6 @@ def reward_cluster(
     score = hook_service().score
     chats = build_chats(score, prompts, completions, columns)
     results = score(chats, offers=offers, **options)
-    warn_without_ids(score, chats, columns)
     return rewards_of(results, unrouted=None)
 
 
@@ -89,7 +88,6 @@ class RewardFunc:
             results = score_groups(self.score, chats, prompts, self.group_size, **options)
         else:
             results = score_with_offers(self.score, chats, **options)
-        warn_without_ids(self.score, chats, columns)
         return rewards_of(results, self.failed, unrouted=None, breaker=self.breaker)
 
 
@@ -197,9 +195,7 @@ async def _rewards_async(
         results = score() if must_block else await asyncio.to_thread(score)
     else:
         results = await client.score_async(chats, **offer_to(client.score_async, offers), **options)
-    rewards = client.columns.select(results, failed, component, unrouted=None)
-    await asyncio.to_thread(warn_without_ids, client.score_async, chats, columns)
-    return rewards
+    return client.columns.select(results, failed, component, unrouted=None)
 
 
 _rewards_async.__name__ = "reward_cluster"  # TRL logs a partial under the wrapped function's name

@@ -22,12 +22,14 @@ A trace gets no reward if its function raises (`Task.score` in verifiers/v1/task
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from cluster.data.failures import CircuitBreaker
-from cluster.data.results import rewards_of
-from cluster.integrations.answer_only import check_unmarked_async
+from cluster.data.results import catch_invalid, rewards_of
+from cluster.errors import InvalidInput
+from cluster.integrations.policy_tokens import find_policy_tokens
 from cluster.integrations.samples import (
     add_tools,
     build_conversation,
@@ -35,6 +37,7 @@ from cluster.integrations.samples import (
     select_fields,
 )
 from cluster.integrations.service import HookService, build_call_options, hook_service
+from cluster.integrations.turn_reader import TurnStart
 from cluster.serving.phase_mark import MARK, find_marked_phase
 
 
@@ -65,7 +68,6 @@ def reward_func(
         tools = _get_tools(kwargs.get("state")) if send_tools else None
         chats = [add_tools(build_conversation(prompt, completion), tools)]
         results = await client.score_async(chats, **build_call_options(component, rows))
-        await _check_reasoning(client, chats)
         # Each call gets a new circuit breaker. An open one would raise an error, which a rubric
         # turns into a reward of 0 instead of the penalty `failed`.
         return rewards_of(results, failed, component, unrouted=0.0, breaker=CircuitBreaker(1))[0]
@@ -93,17 +95,9 @@ def group_reward_func(
             tools = map(_get_tools, states)
             chats = [add_tools(*pair) for pair in zip(chats, tools, strict=True)]
         client = service or hook_service()
-        rewards = await client.rewards_async(chats, failed)
-        await _check_reasoning(client, chats)
-        return rewards
+        return await client.rewards_async(chats, failed)
 
     return reward_cluster
-
-
-async def _check_reasoning(service: HookService, chats: Sequence[Any]) -> None:
-    cause = "a message from verifiers has neither reasoning tags nor `reasoning_content`"
-    remedy = "turn on the inference server's reasoning parser"
-    await check_unmarked_async(service, chats, cause, remedy)
 
 
 def _get_tools(state: Any) -> Any:
@@ -136,11 +130,36 @@ def trace_reward_func(
     async def reward_cluster(trace: Any) -> float:
         rows = [select_fields(trace.task.data, fields)] if fields else None
         tools = getattr(trace, "tools", None) if send_tools else None
-        chats = [add_tools(messages_to_conversation(trace.messages), tools)]
+        messages = await _read_messages(trace)
+        chats = [add_tools(messages_to_conversation(messages), tools)]
         data = getattr(getattr(trace, "task", None), "data", None)
         phase = find_marked_phase([select_fields(data, [MARK])])
         [reward] = await hook_service().rewards_async(chats, "raise", component, rows, phase=phase)
-        await _check_reasoning(hook_service(), chats)
         return 0.0 if reward is None else reward  # None: the route excludes the component.
 
     return reward_cluster
+
+
+async def _read_messages(trace: Any) -> list[Any]:
+    """Return a trace's messages. In training, the response is read from its token ids."""
+    branches = getattr(trace, "branches", None)
+    nodes = branches[-1].nodes if branches else []
+    sampled = [i for i, node in enumerate(nodes) if any(node.mask)]
+    messages = list(trace.messages)
+    if sampled:
+        messages[sampled[-1]] = await asyncio.to_thread(_read_turn, nodes[: sampled[-1] + 1])
+    return messages
+
+
+def _read_turn(nodes: Sequence[Any]) -> Any:
+    """Return the message of the last node as the policy wrote it, unless it calls tools."""
+    policy = find_policy_tokens(None, has_ids=True)
+    *earlier, last = nodes
+    if policy is None or getattr(last.message, "tool_calls", None):
+        return last.message
+    start = last.mask.index(True)
+    end = start + sum(last.mask)
+    prompt_ids = [id_ for node in earlier for id_ in node.token_ids] + last.token_ids[:start]
+    turn_start = TurnStart.find(policy.converter, policy.decode(prompt_ids))
+    turn = catch_invalid(turn_start.complete, policy.decode(last.token_ids[start:end]))
+    return last.message if isinstance(turn, InvalidInput) else turn

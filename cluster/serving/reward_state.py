@@ -18,8 +18,6 @@ class RewardState:
         edited: Those of the files that have changed since they were deployed.
         load_error: Why the last deployment kept the earlier code, or "".
         outages: The latest failure of each reward whose samples are being retried.
-        apps_answer_only: Whether a reward comes from another application with `answer_only`, or
-            None if one does not say.
         bottlenecks: What the samples of each reward have recently waited long for.
     """
 
@@ -27,7 +25,6 @@ class RewardState:
     edited: list[str] = field(default_factory=list)
     load_error: str = ""
     outages: dict[str, str] = field(default_factory=dict)
-    apps_answer_only: bool | None = False
     bottlenecks: dict[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -40,7 +37,6 @@ class RewardState:
             state.load_error = state.load_error or record.get("load_error", "")
             state.outages |= record.get("outages", {})
             state.bottlenecks |= record.get("bottlenecks", {})
-            state.apps_answer_only = record.get("apps_answer_only", False)
         return state
 
     def describe_outages(self) -> list[str]:

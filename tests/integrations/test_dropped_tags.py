@@ -1,36 +1,33 @@
-"""Without `answer_only`, hooks change only the text that is misread, and never a model's input."""
+"""A hook sends what the policy wrote, whatever the service has, or refuses its first call."""
 
 import copy
-import sys
-from dataclasses import replace
 from functools import cache, partial
 
 import pytest
-from support.model_free import WARNING, serve_rewards
+from support.model_free import serve_rewards
 from support.public_templates import answer
 from support.rollouts import ASKED
 from support.trainer_forms import (
-    FAILED,
     Rollout,
+    bind_variables,
     by_async_grpo,
     by_nemo_rl,
+    by_online_dpo,
     by_skyrl,
     by_slime,
     by_trl,
+    by_trl_parsed,
+    by_verifiers,
     by_verl_manager,
 )
 
-from cluster import HttpClient
 from cluster.data.response import parse_response
-from cluster.errors import NotReady
-from cluster.integrations import answer_only, trl
-from cluster.serving.model_free import NO_MODEL_INFO
+from cluster.errors import ConfigError
+from cluster.integrations import skyrl
 
 OPENS = "qwen3_5_think"
 OWN_TOKENS = "mistral_medium_3_5"
 MATH = {"correct": {"rule": {"math": {}}}}
-MODEL = {"quality": {"model": True}}
-HOSTED = {"style": {"judge": {"app": "self"}}}
 by_slime_with_messages = partial(by_slime, prompt=[ASKED])
 
 
@@ -46,15 +43,8 @@ def make_rollout(name, is_cut):
 
 
 @pytest.fixture(autouse=True)
-def serve(url, scorer, caplog):
-    def serve(rewards):
-        serve_rewards(scorer, rewards)
-        answer_only._services.clear()
-        answer_only._warned.clear()
-        caplog.clear()
-
-    serve(MATH)
-    return serve
+def serve(url, scorer):
+    serve_rewards(scorer, {"quality": {"model": True}} | MATH)
 
 
 @pytest.fixture
@@ -82,47 +72,52 @@ def name_policy(policies, monkeypatch):
     return lambda name: monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(policies[name]))
 
 
+HOOKS = {
+    "TRL": by_trl,
+    "TRL, parsed": by_trl_parsed,
+    "TRL, text": lambda one: by_trl(one, completion=one.text, prompt=one.prompt),
+    "AsyncGRPO": lambda one: by_async_grpo(one, bind_variables(one)),
+    "online DPO": lambda one: by_online_dpo(one, bind_variables(one)),
+    "slime": by_slime_with_messages,
+    "slime, no special tokens": partial(by_slime, skips=True),
+    "verifiers": by_verifiers,
+}
+
+
 @pytest.mark.parametrize(
-    "written",
+    ("name", "written", "expected"),
     [
-        "Twelve, three times.\n</think>\n\n36.<|im_end|>",
-        "Twelve, three times.\n</think>\n\nIt is thirty",
-        "Twelve.</think><|vision_start|>36.<|im_end|>",
-        "</think>\n\n36.<|im_end|>",
-        "36.<|im_end|>",
-        "36.<|endoftext|>",
+        (OPENS, "Twelve, three times.\n</think>\n\n36.<|im_end|>", "36."),
+        (OPENS, "Twelve, three times.\n</think>\n\nIt is thirty", "It is thirty"),
+        (OPENS, "Twelve.</think><|vision_start|>36.<|im_end|>", "<|vision_start|>36."),
+        (OPENS, "</think>\n\n36.<|im_end|>", "36."),
+        (OPENS, "That would make 36", ""),
+        (OPENS, "That would make 36<|im_end|>", ""),
+        (OPENS, "That would make 36<|endoftext|>", ""),
+        (OWN_TOKENS, "[THINK]So 3 x 12[/THINK]36</s>", "36"),
+        (OWN_TOKENS, "[THINK]That would make 36", ""),
     ],
 )
-def test_trls_text_stays_if_it_is_read_correctly(written, send, caplog):
-    one = make_rollout(OPENS, False)
+def test_a_model_gets_the_response_that_it_gets_under_verl(
+    name, written, expected, send, name_policy
+):
+    name_policy(name)
+    one = make_rollout(name, False)
     one.write(written)
-    assert send(by_trl, one).text == one.text
-    assert WARNING not in caplog.text
+    vars(one.trainer).pop("manager", None)  # It has the address of an earlier service.
+    under_verl = send(by_verl_manager, one)
+    assert under_verl.answer == expected
+    assert {label: send(hook, one) for label, hook in HOOKS.items()} == dict.fromkeys(
+        HOOKS, under_verl
+    )
 
 
-@pytest.mark.parametrize(
-    "hook", [by_trl, partial(by_async_grpo, parses=False), by_slime_with_messages]
-)
-def test_a_base_model_may_answer_without_closing_the_tag(hook, send, name_policy, caplog):
-    name_policy(OPENS)
-    one = make_rollout(OPENS, False)
-    one.write("36.<|im_end|>")
-    assert send(hook, one).answer == "36."
-    assert WARNING not in caplog.text
-
-
-def test_verl_reads_such_an_answer_as_unfinished(send):
-    one = Rollout(OPENS, False)
-    one.write("36.<|im_end|>")
-    assert not send(by_verl_manager, one).finished
-
-
-@pytest.mark.parametrize(("ending", "expected"), [("<|im_end|>", "36."), ("", "")])
-def test_only_a_stop_token_makes_an_answer_after_a_tool(ending, expected, send):
+@pytest.mark.parametrize("ending", ["<|im_end|>", ""])
+def test_reasoning_after_a_tool_has_no_answer_until_it_is_closed(ending, send):
     one = make_rollout(OPENS, False).follow_a_tool()
     one.write("".join(one.pieces) + "36." + ending)
     hook = partial(by_trl, prompt=one.asked, completion=[*one.earlier, answer("36.")])
-    assert send(hook, one).answer == expected
+    assert not send(hook, one).finished
 
 
 def test_reasoning_that_mentions_its_tag_stays_out_of_the_answer(send):
@@ -145,130 +140,54 @@ def test_nemo_rl_keeps_the_tag_that_closes_empty_reasoning(send, monkeypatch, tm
     assert send(by_nemo_rl, one).answer == "36."
 
 
-def test_a_hosted_judge_is_not_a_reward_model(serve, send):
-    serve(HOSTED)
-    assert not send(by_trl, make_rollout(OPENS, True)).finished
-
-
-def test_a_hosted_judge_needs_no_replica_to_be_recognized(serve, scorer, send):
-    async def info():
-        raise NotReady("no replica")
-
-    serve(HOSTED)
-    scorer.info = info
-    assert not send(by_trl, make_rollout(OPENS, True)).finished
-
-
-def test_a_service_that_predates_answer_only_gets_the_tags(scorer, send, caplog):
-    async def info():
-        return replace(NO_MODEL_INFO, answer_only=None)
-
-    scorer.info = info
-    assert not send(by_trl, make_rollout(OPENS, True)).finished
-    assert WARNING not in caplog.text
-
-
-@pytest.mark.parametrize("model", [{"model": True}, {"app": "other"}, {"adapter": "mine"}])
-@pytest.mark.parametrize(
-    ("hook", "name"), [(by_trl, OPENS), (by_slime_with_messages, OPENS), (by_nemo_rl, OWN_TOKENS)]
-)
-def test_a_model_keeps_its_input_and_a_rule_beside_it_gets_one_warning(
-    model, hook, name, serve, send, name_policy, caplog
-):
-    serve({"quality": model} | MATH)
-    name_policy(name)
-    one = make_rollout(name, True)
-    for _ in range(2):
-        assert send(hook, one).text == one.text
-    assert caplog.text.count(WARNING) == 1
-    assert "set `engine.answer_only`" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("reward", "warns"),
-    [
-        ({"judge": {"url": "http://judge/v1", "model": "judge"}}, True),
-        ({"rule": {"json": {}}}, True),
-        ({"rule": {"length": {"max": 9, "part": "answer"}}}, True),
-        ({"rule": {"length": {"max": 9}}}, False),
-        ({"rule": {"math": {"require_reasoning": True}}}, False),
-        ({"rule": {"language": "en"}}, False),
-    ],
-)
-def test_the_warning_needs_a_reader_of_the_answer_and_a_misread_response(
-    reward, warns, serve, caplog
-):
-    serve(MODEL | {"other": reward})
-    one = make_rollout(OPENS, False)
-    by_trl(one)
-    assert WARNING not in caplog.text
-    one.write("Twelve, three")
-    by_trl(one)
-    assert (WARNING in caplog.text) == warns
-
-
-@pytest.mark.parametrize("order", [(False, True), (True, False)])
-@pytest.mark.parametrize("rewards", [MATH, MODEL | MATH])
-def test_a_hook_without_tokens_warns_once_a_response_shows_reasoning(rewards, order, serve, caplog):
-    serve(rewards)
-    first, second = (make_rollout(OPENS, is_cut) for is_cut in order)
-    by_skyrl(first)
-    assert WARNING not in caplog.text
-    for one in (second, first, second):
-        by_skyrl(one)
-    assert caplog.text.count(WARNING) == 1
-    assert ("engine.answer_only" in caplog.text) == ("quality" in rewards)
-
-
-def test_a_policy_that_writes_its_own_tags_gets_no_warning(caplog):
-    by_skyrl(make_rollout("qwen3", False))
-    by_skyrl(make_rollout("qwen2_5", False))
-    assert WARNING not in caplog.text
-
-
-@pytest.mark.parametrize("cause", ["route", "pydantic"])
-def test_a_plan_that_cannot_be_read_gives_a_warning(cause, scorer, send, caplog, monkeypatch):
-    async def reward_plan(*, deadline_s):
-        raise NotReady("a gateway is in the way")
-
-    if cause == "route":
-        scorer.reward_plan = reward_plan
-        monkeypatch.setattr("cluster.integrations.readers.PROBE_TIMEOUT_S", 0.1)
-    else:
-        monkeypatch.setitem(sys.modules, "cluster.serving.client.http.plan_json", None)
-    one = make_rollout(OPENS, True)
-    assert send(by_trl, one).text == one.text
-    assert "has not listed its rewards" in caplog.text
-
-
-def test_a_known_plan_outlasts_a_failed_request(scorer, send, monkeypatch):
-    monkeypatch.setattr(answer_only, "SETTING_TTL_S", 0)
-    one = make_rollout(OPENS, True)
-    by_trl(one)
-    monkeypatch.setitem(sys.modules, "cluster.serving.client.http.plan_json", None)
-    assert not send(by_trl, one).finished
-
-
-@pytest.mark.parametrize(("name", "warns"), [(OPENS, True), ("qwen2_5", False)])
-def test_ids_that_cannot_be_decoded_end_no_run(name, warns, send, caplog):
-    one = make_rollout(name, True)
-    one.ids = [*one.ids, -100]
-    assert send(by_trl, one).text == one.text
-    assert (WARNING in caplog.text) == warns
-
-
-def test_a_tokenizer_without_a_template_ends_no_run(send, caplog):
+def test_a_tokenizer_without_a_template_ends_no_run(send):
     one = Rollout("qwen2_5", True)
     one.processing_class = copy.copy(one.tokenizer)
     one.processing_class.chat_template = None
     assert send(partial(by_trl, prompt="Add: ", completion=one.text), one).text == one.text
     assert send(by_trl, one).text == one.text
-    assert WARNING not in caplog.text
 
 
-def test_a_policy_that_a_client_never_needed_ends_no_run(url, send, monkeypatch, tmp_path):
-    monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(tmp_path / "missing"))
+@pytest.mark.parametrize("hook", [by_async_grpo, by_online_dpo, by_nemo_rl, by_verifiers])
+def test_token_ids_need_a_named_policy(hook, send, scorer, monkeypatch):
+    one = make_rollout("qwen2_5", False)
+    with pytest.raises(ConfigError, match="set REWARD_CLUSTER_POLICY"):
+        hook(one)
+    assert not scorer.asked
+
+    monkeypatch.setenv("REWARD_CLUSTER_POLICY", "")
+    assert send(hook, one).text == one.text
+
+
+@pytest.mark.parametrize("name", ["qwen3", "qwen2_5", "deepseek_r1_distill", "gptoss"])
+def test_variables_are_not_needed_if_none_opens_the_reasoning(name, send, monkeypatch, tmp_path):
+    one = make_rollout(name, False)
+    one.tokenizer.save_pretrained(tmp_path)
+    monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(tmp_path))
+    assert send(by_async_grpo, one).answer == "36."
+
+
+def by_trl_without_ids(one):
+    return bind_variables(one)([one.asked], [[answer(one.text)]])
+
+
+@pytest.mark.parametrize("hook", [by_skyrl, by_trl_without_ids])
+def test_a_hook_without_ids_restores_the_tag_of_the_named_template(hook, send, name_policy):
+    name_policy(OPENS)
+    assert send(hook, make_rollout(OPENS, False)).answer == "36."
+
     one = make_rollout(OPENS, True)
-    with HttpClient(url) as client:
-        hook = partial(by_async_grpo, hook=trl.reward_func(client.score, FAILED), parses=False)
-        assert send(hook, one).text == one.text
+    assert not send(hook, one).finished
+    one.chat_template_kwargs = {"enable_thinking": False}
+    assert send(hook, one).answer == one.text
+
+
+def test_skyrl_asks_for_the_variables_before_the_policy_writes(policies):
+    environment = skyrl.environment(object)(policy=str(policies[OPENS]))
+    with pytest.raises(ConfigError, match=r"`enable_thinking`.*`chat_template_kwargs`"):
+        environment.init([ASKED])
+
+
+def test_slime_needs_the_tokenizer_to_restore_special_tokens():
+    with pytest.raises(ConfigError, match=r"--rollout-skip-special-tokens.*set `policy`"):
+        by_slime(make_rollout(OWN_TOKENS, False), skips=True)

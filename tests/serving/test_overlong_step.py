@@ -10,7 +10,6 @@ from support.serving import TEST_TIMEOUT_S, client_of, deployed, until
 
 from cluster import HttpClient, RewardService, rewards_of
 from cluster.errors import TooLong
-from cluster.integrations.answer_only import fetch_answer_only
 from cluster.integrations.service import HookService
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -85,11 +84,3 @@ def test_a_limit_under_which_nothing_fits_raises(url, monkeypatch):
     monkeypatch.setenv("REWARD_CLUSTER_JOB", "nothing")
     with pytest.raises(TooLong, match="no substitute is used"):
         asyncio.run(send_singly(HookService(url), [OVERLONG] * 256))
-
-
-def test_a_hook_learns_the_setting_of_another_application(url, configure):
-    assert fetch_answer_only(HookService(url)) is True
-    config = configure(rewards={"own": {"model": True}, "quality": {"app": "overlong"}})
-    with deployed(config, "front", {}, route_prefix="/front"):
-        assert fetch_answer_only(HookService(app="front")) is True
-        assert fetch_answer_only(HookService(url.replace("overlong", "front"))) is True

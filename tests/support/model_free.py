@@ -8,8 +8,6 @@ from cluster.config.loader import parse_config
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.model_free import NO_MODEL_INFO
 
-WARNING = "reasoning may be rated as the answer"
-
 
 def serve_rewards(scorer, rewards):
     """Let `scorer` report these rewards. Its `asked` has the chats that it gets."""

@@ -2,7 +2,7 @@
 
 import asyncio
 import copy
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from types import SimpleNamespace
 
 import torch
@@ -11,6 +11,7 @@ from support.rollouts import ASKED, CALL, RESULT, TOOLS, WEATHER, generate, make
 from trl.chat_template_utils import add_response_schema, parse_response
 
 from cluster import ChatWithTools
+from cluster.errors import InvalidInput
 from cluster.integrations import ms_swift, nemo_rl, openrlhf, skyrl, slime, trl, verifiers, verl
 
 FAILED = -30.0
@@ -142,8 +143,17 @@ def by_async_grpo(one, hook=None, parses=True):
     return hook(prompts=[prompt], completions=[completion], completion_ids=[ids])[0]
 
 
-def by_online_dpo(one):
-    return trl.reward_func(failed=FAILED)([[*one.asked, *one.earlier]], [[answer(one.text)]])[0]
+def by_online_dpo(one, hook=None):
+    """OnlineDPOTrainer pads the ids, and passes no trace of its tokenizer."""
+    hook = hook or trl.reward_func(failed=FAILED)
+    padding = [one.tokenizer.pad_token_id] * 2 if one.tokenizer.pad_token else []
+    prompt = [*one.asked, *one.earlier]
+    return hook([prompt], [[answer(one.text)]], completion_ids=[one.ids + padding])[0]
+
+
+def bind_variables(one):
+    """Return TRL's hook for a trainer that does not pass its `chat_template_kwargs`."""
+    return partial(trl.reward_func(failed=FAILED), chat_template_kwargs=one.chat_template_kwargs)
 
 
 def by_verl_manager(one):
@@ -198,12 +208,24 @@ def by_swift(one):
 
 
 def by_skyrl(one):
-    environment = skyrl.environment(object)({"failed": FAILED})
+    settings = {"failed": FAILED, "chat_template_kwargs": one.chat_template_kwargs}
+    environment = skyrl.environment(object)(settings)
     environment.init([*one.asked, *one.earlier])
     return environment.step(one.text)["reward"]
 
 
 def by_verifiers(one):
-    """The inference server has no reasoning parser."""
-    completion = [*one.earlier, answer(one.text)]
-    return asyncio.run(verifiers.reward_func(FAILED)(one.asked, completion))
+    """In training, a trace has token ids. The inference server has no reasoning parser."""
+    messages = [*one.asked, *one.earlier, answer(one.text)]
+    seen = one.tokenizer.encode(one.seen)
+    nodes = [SimpleNamespace(message=each, token_ids=[], mask=[]) for each in messages]
+    nodes[0].token_ids = seen[:-2]
+    nodes[-1].token_ids = seen[-2:] + one.ids
+    nodes[-1].mask = [False] * 2 + [True] * len(one.ids)
+    trace = SimpleNamespace(messages=messages, branches=[SimpleNamespace(nodes=nodes)])
+    try:
+        return asyncio.run(verifiers.trace_reward(trace))
+    except InvalidInput as error:  # This hook has no substitute.
+        if not error.sample_fault:
+            raise
+        return FAILED

@@ -6,19 +6,14 @@ template's own tokens, which would mean nothing to another model, becomes `reaso
 
 from __future__ import annotations
 
-import logging
 import re
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache
 from typing import NamedTuple
 
 from cluster.data.text.reasoning import tag_pattern
+from cluster.errors import InvalidInput
 from cluster.types import Message
-
-logger = logging.getLogger(__name__)
 
 THINK = "<think>"
 _BLANK_LINES = r"(?:\s*\n)?"
@@ -30,7 +25,6 @@ _GLUED = r"(?=[^\sa-z_:;,.!?/)])(?![-–—'’][a-z]|\w*+(?: ?=|\(|\.\w))"
 ordinary text such as `final-year`, and identifiers such as `finalCount = 3`."""
 _SENTENCE = r"(?=(?:I|We|It|They|The|This|Let|User asks)[ '’])"
 """Follows such a name if the policy is unknown. No ordinary text has these words glued to one."""
-_is_trial = ContextVar("is_trial", default=False)
 
 
 class Channels(NamedTuple):
@@ -101,39 +95,25 @@ class GenerationFormat:
         return stripped
 
     def read(self, text: str) -> Message:
-        """Return the message for a turn's `text`, which has no stop tokens."""
+        """Return the message for a turn's `text`, which has no stop tokens.
+
+        Raises:
+            InvalidInput: Nothing marks the end of its reasoning, which is the sample's fault.
+        """
         for channels in self.channels:
             if opened := channels.opening.match(text):
                 if channels.closings:
                     return _split_channels(text[opened.end() :], channels.closings)
-                if not _is_trial.get():
-                    _warn_about_unmarked_answer(opened[0])
-                return {"role": "assistant", "content": text}
+                raise InvalidInput(
+                    f"the response starts with {opened[0]!r}, like reasoning whose special tokens "
+                    "were removed, so nothing marks where its answer starts; decode responses with "
+                    "their special tokens (in verl, use cluster.integrations.verl's "
+                    "RewardManager), or send `reasoning_content`"
+                ).blame_sample()
         for opening in self.answer_openings:
             if opened := opening.match(text):
                 return {"role": "assistant", "content": text[opened.end() :]}
         return {"role": "assistant", "content": text}
-
-
-@contextmanager
-def trial_reading() -> Iterator[None]:
-    """Read text without a warning about how it is scored, because it may not be."""
-    token = _is_trial.set(True)
-    try:
-        yield
-    finally:
-        _is_trial.reset(token)
-
-
-@cache
-def _warn_about_unmarked_answer(opening: str) -> None:
-    logger.warning(
-        "A response starts with %r and is scored as it was written. If that is reasoning whose "
-        "special tokens were removed, nothing marks its end, and it counts as part of the answer. "
-        "In that case, decode responses with their special tokens (in verl, use "
-        "cluster.integrations.verl's RewardManager), or send it as `reasoning_content`.",
-        opening,
-    )
 
 
 def _split_channels(text: str, closings: Sequence[re.Pattern[str]]) -> Message:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from dataclasses import asdict
 from functools import cache
 from typing import Any
@@ -11,14 +9,13 @@ from typing import Any
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.batching.app_handle import AppHandle
-from cluster.serving.batching.batcher_client import BatcherClient, await_response
+from cluster.serving.batching.batcher_client import await_response
 from cluster.serving.deadline import await_by_deadline
 from cluster.serving.names import REWARDS
 from cluster.serving.reward_state import RewardState
-from cluster.serving.runtime.probes import PROBE_TIMEOUT_S, call_all_replicas
+from cluster.serving.runtime.probes import call_all_replicas
 
 _get_handle = cache(AppHandle)
-_get_batcher = cache(BatcherClient)
 
 
 async def fetch_function_inputs(
@@ -48,25 +45,9 @@ async def fetch_reward_state(
     Raises:
         NotReady: The deployment did not respond, or is changing its code.
     """
-    if plan is None:
+    if plan is None or not plan.function_names:
         return {}
-    state = await _fetch_function_state(app, deadline) if plan.function_names else {}
-    others = {other for other, _ in plan.extra_models.values() if other}
-    settings = await asyncio.gather(*map(_fetch_answer_only, others))
-    if any(settings):
-        state["apps_answer_only"] = True
-    elif None in settings:
-        state["apps_answer_only"] = None
-    return state
-
-
-async def _fetch_answer_only(app: str) -> bool | None:
-    deadline = time.monotonic() + PROBE_TIMEOUT_S
-    try:
-        info = await _get_batcher(app).fetch_model_info(deadline)
-    except RewardError:
-        return None
-    return info.answer_only
+    return await _fetch_function_state(app, deadline)
 
 
 async def _fetch_function_state(app: str, deadline: float | None) -> dict[str, Any]:
