@@ -583,7 +583,7 @@ class ChatEncoder:
             return error
         if encoding.truncated:
             return encoding
-        return replace(encoding, fingerprint="")
+        return replace(encoding, fingerprint="", n_leading_pads=n_leading)
 
     def _build_templated_encoding(self, templated: TemplatedIds) -> Encoding | RewardError:
         prompt_len = templated.prompt_len

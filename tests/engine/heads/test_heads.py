@@ -22,6 +22,7 @@ from cluster.doctor import model_checks
 from cluster.errors import InvalidInput, ModelRefused
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.training.model import load_starting_model
+from cluster.serving.protocol import BatchResult
 from cluster.types import EncodedBatch
 
 PRMS = QWEN, RLHFLOW, SKYWORK = "Qwen2.5-Math-PRM", "RLHFlow's PRM", "Skywork-o1-Open-PRM"
@@ -124,6 +125,20 @@ def test_each_step_of_the_last_response_has_its_text_position_and_reward(saved, 
     assert {encoding.input_ids[step.position] for step in score.steps} == {STEP_ID}
     assert [step.reward for step in score.steps] == pytest.approx(expected[-2:], abs=1e-4)
     assert score.reward == min(step.reward for step in score.steps)
+
+
+def test_the_position_of_a_step_counts_the_callers_left_padding(saved, model):
+    scorer, _ = model(QWEN, dtype="float32")
+    pad_id = PreTrainedTokenizerFast.from_pretrained(saved(QWEN)).pad_token_id
+    ids = scorer.encode([CHATS[1]])[0].input_ids.tolist()
+    padded = [pad_id] * 5 + ids
+    encodings = scorer.encode([ids, padded])
+    on_replica = scorer.score_encoded(EncodedBatch.from_encodings(encodings).encodings())
+    served = BatchResult.from_scores(on_replica).to_scores(encodings)
+
+    for plain, shifted in (scorer.score([ids, padded]), served):
+        assert {padded[step.position] for step in shifted.steps} == {STEP_ID}
+        assert [step.text for step in shifted.steps] == [step.text for step in plain.steps]
 
 
 def test_the_recipe_for_paragraphs_gives_the_reward_of_marked_steps(saved, model):
