@@ -137,16 +137,6 @@ def decode_by_author(
     return pieces or [""]
 
 
-@cache
-def warn_about_replies(cause: str, remedy: str) -> None:
-    """Log, once per cause, that the trainer's record does not show who wrote what."""
-    logger.warning(
-        "A tool's output may be scored as the policy's words, because %s. To prevent this, %s.",
-        cause,
-        remedy,
-    )
-
-
 def _get_parser(converter: Converter) -> TemplateParser:
     assert converter.policy is not None
     return converter.policy

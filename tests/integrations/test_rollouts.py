@@ -22,7 +22,6 @@ from cluster.data.rollout import (
     read_masked_rollout,
     read_rollout,
     warn_about_masked_prose,
-    warn_about_replies,
 )
 from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.engine.encoding.policy import build_policy_parser
@@ -45,7 +44,7 @@ def qwen_reply(text=RESULT["content"]):
 
 @pytest.fixture
 def warnings(caplog):
-    warn_about_replies.cache_clear()
+    slime._warn_about_masked_start.cache_clear()
     warn_about_masked_prose.cache_clear()
     return lambda: [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
 
@@ -336,9 +335,9 @@ def test_a_partial_rollout_without_an_environment_is_one_turn(by_slime, sent, wa
     assert not warnings()
 
 
-def test_slime_says_that_a_mask_needs_the_tokenizer(by_slime, warnings):
-    by_slime(CODE, OUTPUT, "12", policy="")
-    assert "set `policy`" in warnings()[0]
+def test_slime_says_that_a_mask_needs_the_tokenizer(by_slime):
+    with pytest.raises(ConfigError, match="set `policy`"):
+        by_slime(CODE, OUTPUT, "12", policy="")
 
 
 @pytest.mark.parametrize("n_turns", [4, 0, None])

@@ -26,7 +26,6 @@ from cluster.data.converter import BUILT_IN, Converter, Reading
 from cluster.data.response import parse_response
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import read_rollout
-from cluster.data.text import generation
 from cluster.data.text.query import split_query
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.policy import build_policy_parser, load_converter
@@ -425,14 +424,13 @@ def test_a_prompts_frame_rules_out_the_channels_of_other_models(text):
     assert BUILT_IN.read((prompt_of("qwen3", ASKED), text)).chat == [*ASKED, answer(text)]
 
 
-def test_reasoning_whose_end_was_removed_stays_text_with_a_warning(caplog):
+def test_reasoning_whose_end_was_removed_fails_the_sample():
     text = "thought\nPerhaps \\boxed{12}.\nIt is 13."
-    generation._warn_about_unmarked_answer.cache_clear()
     assert parse_response((ASKED, text), converter=converter_of("qwen3")).answer == text
-    assert not caplog.records
     for converter in (BUILT_IN, converter_of("gemma4")):
-        assert parse_response((ASKED, text), converter=converter).answer == text
-    assert ["special tokens" in record.message for record in caplog.records] == [True]
+        with pytest.raises(InvalidInput, match="special tokens") as raised:
+            parse_response((ASKED, text), converter=converter)
+        assert raised.value.sample_fault
 
 
 def test_an_answer_follows_reasoning_that_the_template_writes_only_before_calls():
