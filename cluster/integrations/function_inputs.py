@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
@@ -19,7 +19,14 @@ import numpy as np
 from cluster.data.failures import component_error
 from cluster.data.fields import to_builtin
 from cluster.data.limits import MAX_NESTING, is_too_deep
-from cluster.data.trainer_values import ALL_COLUMNS, CONSIDERED, add_trainer_values
+from cluster.data.trainer_values import (
+    ALL_COLUMNS,
+    COMPLETION,
+    CONSIDERED,
+    PROMPT,
+    add_trainer_values,
+)
+from cluster.data.unsent_values import find_object, mark_objects
 from cluster.errors import IncompleteInput, InvalidInput, RewardError
 from cluster.forks import ForkSafeLock
 from cluster.serving.client.http.response import MissingRoute
@@ -35,7 +42,8 @@ Offer = Mapping[str, Any]
 ListOffers = Callable[[], Sequence[Offer]]
 """Returns the offer of each sample of a call. It is called only for a service with functions."""
 Results = list[Score | RewardError]
-_NOT_JSON: Any = object()
+_DERIVED = (PROMPT, COMPLETION, "messages")
+"""If one of these has images, the service derives its text from the conversation."""
 
 
 class FunctionInputs:
@@ -203,39 +211,16 @@ def _add_values(
 def select_values(offer: Offer, names: Collection[str] | None = None) -> dict[str, Any]:
     """Return the values that `names` selects, or else all, as JSON types."""
     selected = {}
-    warn = _warn_about_object if names else lambda *_: None
     for name, value in offer.items():
         if _is_requested(name, names):
             if isinstance(value, partial):
                 value = value()
             # A policy can write a deep tool call. Its conversation then gets the right error.
             if not is_too_deep(value, MAX_NESTING - 2):
-                selected[name] = _drop_objects(to_builtin(value), name, warn)
-    return {name: value for name, value in selected.items() if value is not _NOT_JSON}
-
-
-def _drop_objects(value: Any, name: str, warn: Callable[[str, str], None]) -> Any:
-    """Remove the keys whose values are not JSON, such as images. A list is kept whole or not."""
-    if isinstance(value, dict):
-        kept = {key: _drop_objects(item, name, warn) for key, item in value.items()}
-        return {key: item for key, item in kept.items() if item is not _NOT_JSON}
-    if isinstance(value, list):
-        items = [item if type(item) is int else _drop_objects(item, name, warn) for item in value]
-        return _NOT_JSON if any(item is _NOT_JSON for item in items) else items
-    if value is None or isinstance(value, str | int | float):
-        return value
-    warn(name, type(value).__name__)
-    return _NOT_JSON
-
-
-@cache
-def _warn_about_object(name: str, kind: str) -> None:
-    logger.warning(
-        "The service's reward functions do not get all of `%s`, because a %s is not JSON. If one "
-        "reads that value, store it as text, or leave that function in the trainer.",
-        name,
-        kind,
-    )
+                value = to_builtin(value)
+                if not (name in _DERIVED and find_object(value)):
+                    selected[name] = mark_objects(value)
+    return selected
 
 
 def _is_requested(name: str, names: Collection[str] | None) -> bool:

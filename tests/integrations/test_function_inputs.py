@@ -27,6 +27,10 @@ def with_column(completions, solution=None, **_):
     return [solution == ["4"]]
 
 
+def with_info(completions, info, **_):
+    return [bool(info[0].get(info[0]["read"]))]
+
+
 class Service:
     """Runs one function in this process. Its answers about inputs can fail."""
 
@@ -55,8 +59,8 @@ class Service:
     async def score_async(self, **options):
         return self.score(**options)
 
-    def call_hook(self, is_async):
-        arguments = (lambda: [{"solution": "4"}]), {}
+    def call_hook(self, is_async, **columns):
+        arguments = (lambda: [{"solution": "4", **columns}]), {}
         if is_async:
             [result] = asyncio.run(self._inputs.score_async(self.score_async, *arguments))
         else:
@@ -85,3 +89,10 @@ def test_an_earlier_release_gets_nothing():
     service = Service("own", InvalidInput("no such method"))
     assert service.call_hook(False) == 0
     assert service.sent == [{}]
+
+
+def test_only_a_function_that_uses_an_object_fails():
+    service = Service("with_info")
+    info = {"topic": "sums", "handle": object()}
+    assert service.call_hook(False, info=info | {"read": "topic"}) == 1
+    assert service.call_hook(False, info=info | {"read": "handle"}) is None
