@@ -46,6 +46,8 @@ def build_chats(
     ids: Any = columns.get("completion_ids")
     has_ids = ids is not None and len(ids) == len(prompts)
     reader = _make_reader(score, columns, has_ids)
+    if columns.get("image") is not None:
+        prompts = [_add_image(*pair) for pair in zip(prompts, columns["image"], strict=True)]
     rows = zip(prompts, completions, ids if has_ids else [None] * len(prompts), strict=True)
     chats: list[Any] = []
     for prompt, completion, own_ids in rows:
@@ -53,6 +55,24 @@ def build_chats(
         is_read = chat is not None and not isinstance(chat, InvalidInput)
         chats.append(chat if is_read else build_conversation(prompt, completion))
     return chats
+
+
+def _add_image(prompt: Any, image: Any) -> Any:
+    """Fill the image parts that OnlineDPOTrainer leaves empty."""
+    if isinstance(prompt, str) or image is None:
+        return prompt
+
+    def fill(part: Any) -> Any:
+        keys = [key for key, value in part.items() if value is not None]
+        is_empty = keys == ["type"] and part["type"] == "image"
+        return {**part, "image": image} if is_empty else part
+
+    return [
+        {**message, "content": [*map(fill, message["content"])]}
+        if isinstance(message.get("content"), list)
+        else message
+        for message in prompt
+    ]
 
 
 def _make_reader(score: Any, columns: Mapping[str, Any], has_ids: bool) -> TurnReader | None:
@@ -131,9 +151,10 @@ def _find_written(policy: PolicyTokens, turn: Any, ids: Sequence[int] | None) ->
         return None if reasoning else text
     written = policy.decode(ids)
     body = policy.strip_stops(written).strip()
+    answer = policy.strip_stops(text).strip()  # TRL's parser may leave a stop token.
     if reasoning:
-        return written if reasoning in body and body.endswith(text.strip()) else None
-    return written if body == text.strip() else restore_special_tokens(policy.tokenizer, ids, text)
+        return written if reasoning in written and body.endswith(answer) else None
+    return written if body == answer else restore_special_tokens(policy.tokenizer, ids, text)
 
 
 def _read_pair(policy: PolicyTokens, prompt: str, written: str) -> Conversation:

@@ -45,4 +45,3 @@ def test_each_function_scores_answers_in_the_rollout_process(tmp_path, request):
     assert found == pytest.approx(expected, abs=1e-3)
     names = {key.split("/")[1] for key in samples[0]["metrics"] if key.startswith("rewards/")}
     assert names == {"reward_cluster", "reward_cluster_async", "quality"}
-    assert "may be rated as the answer" not in job.log

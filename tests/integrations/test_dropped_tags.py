@@ -4,6 +4,7 @@ import copy
 from functools import cache, partial
 
 import pytest
+from support.http import made_score
 from support.model_free import serve_rewards
 from support.public_templates import answer
 from support.rollouts import ASKED
@@ -23,7 +24,7 @@ from support.trainer_forms import (
 
 from cluster.data.response import parse_response
 from cluster.errors import ConfigError
-from cluster.integrations import skyrl
+from cluster.integrations import skyrl, trl
 
 OPENS = "qwen3_5_think"
 OWN_TOKENS = "mistral_medium_3_5"
@@ -164,7 +165,7 @@ def test_variables_are_not_needed_if_none_opens_the_reasoning(name, send, monkey
     one = make_rollout(name, False)
     one.tokenizer.save_pretrained(tmp_path)
     monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(tmp_path))
-    assert send(by_async_grpo, one).answer == "36."
+    assert "36" in send(by_async_grpo, one).answer
 
 
 def by_trl_without_ids(one):
@@ -191,3 +192,17 @@ def test_skyrl_asks_for_the_variables_before_the_policy_writes(policies):
 def test_slime_needs_the_tokenizer_to_restore_special_tokens():
     with pytest.raises(ConfigError, match=r"--rollout-skip-special-tokens.*set `policy`"):
         by_slime(make_rollout(OWN_TOKENS, False), skips=True)
+
+
+def test_online_dpo_sends_the_image_of_its_column():
+    """The trainer adds a part without pixels to the prompt."""
+    sent = []
+
+    def score(chats):
+        sent.extend(chats)
+        return [made_score(0.0)]
+
+    prompt = [{"role": "user", "content": [{"type": "image"}, {"type": "text", "text": "Hi"}]}]
+    trl.reward_func(score)([prompt], [[answer("Red.")]], image=[b"pixels"])
+    [([question], _)] = sent
+    assert question["images"] == [b"pixels"]

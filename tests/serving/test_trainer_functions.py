@@ -33,6 +33,12 @@ REWARDS = {
 ROUTES = {name: [name] for name in REWARDS} | {"both": ["quality", "trl"]}
 
 
+@pytest.fixture
+def made_up_ids(monkeypatch):
+    """No tokenizer decodes these tests' `completion_ids`, so the hook is to send TRL's text."""
+    monkeypatch.setenv("REWARD_CLUSTER_POLICY", "")
+
+
 @pytest.fixture(scope="module")
 def app(ray_cluster, configure, http_port):
     config = configure(rewards=REWARDS, total={"route": "task", "routes": ROUTES})
@@ -127,6 +133,7 @@ def test_a_plain_call_keeps_the_text_of_a_pair(url):
     assert {type(messages), type(parsed)} == {IncompleteInput}
 
 
+@pytest.mark.usefixtures("made_up_ids")
 def test_none_leaves_a_component_out_and_invents_no_total(url):
     rows = [{"task": task, "topic": "other", "completion_ids": [1]} for task in ("both", "trl")]
     with HttpClient(url) as client:
@@ -138,6 +145,7 @@ def test_none_leaves_a_component_out_and_invents_no_total(url):
     assert trl.reward_func(fields=["task"], failed=-5)(["Add."], ["12"], **columns) == [None]
 
 
+@pytest.mark.usefixtures("made_up_ids")
 def test_a_function_in_our_convention_sees_only_its_fields():
     with client_of(APP) as actor:
         hook = trl.reward_func(RewardService(client=actor).score, fields=["task"])
@@ -152,6 +160,7 @@ def test_a_group_reaches_the_function_whole():
     assert hook(["Add."] * 4, texts, task=["shortest"] * 4) == [1, 0, None, 0]
 
 
+@pytest.mark.usefixtures("made_up_ids")
 def test_a_hook_that_could_not_ask_at_first_asks_again(monkeypatch):
     hook = trl.reward_func(fields=["task"])
     columns = {"topic": ["sums"], "completion_ids": [[1]]}

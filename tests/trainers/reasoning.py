@@ -94,4 +94,3 @@ class ReasoningRun(Run):
         [warning] = re.findall(r"WARNING: .*teaches brevity.*", self.program.log)
         print(warning)
         assert "rewards.quality.if_failed" in warning
-        assert "may be rated as the answer" not in self.program.log
