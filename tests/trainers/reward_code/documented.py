@@ -280,6 +280,7 @@ def run_skyrl(policy: Any) -> Results:
     namespace["BasePPOExp"] = Generation
     join_ray()
     overrides = [word for word in read_arguments(command) if "=" in word]
+    overrides.append(f"trainer.policy.model.path={policy.name_or_path}")
     config = SkyRLTrainConfig.from_cli_overrides(overrides)
     ray.get(namespace["skyrl_entrypoint"].remote(config))
     yield "entrypoint task", json.loads(file.read_text()), FAILED
