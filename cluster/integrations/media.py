@@ -30,7 +30,6 @@ from cluster.serving.client.media import PLAN_TTL_S, ClientMedia
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
-    from cluster.types import ModelInfo
 
 _COLUMN_KEYS = {"images": "images", "videos": "videos", "audios": "audio", "audio": "audio"}
 _plans: WeakKeyDictionary[HookService, ClientMedia] = WeakKeyDictionary()
@@ -56,22 +55,6 @@ def fetch_plan(service: HookService) -> RewardPlan | None:
         known = _plans.setdefault(service, ClientMedia())
         known.refresh(fetch)
         return known.plan
-
-
-def takes_images(service: HookService) -> bool:
-    """Return whether a model or judge of a hook's service sees images. This can block."""
-
-    def describe() -> ModelInfo:
-        with service.open_client() as client:
-            return client.model()
-
-    if plan := fetch_plan(service):
-        return bool(plan.image_judges)
-    with _fetching:
-        known = _plans[service]
-        if known.is_known:
-            known.refresh_model(describe)
-        return bool(known.model_sees)
 
 
 def needs_media(

@@ -6,10 +6,8 @@ whose prompt has only a placeholder for it.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterable, Mapping, Sequence, Set
-from functools import cache
-from typing import TYPE_CHECKING, Any, TypeGuard
+from collections.abc import Mapping, Sequence, Set
+from typing import TYPE_CHECKING, Any
 
 from cluster.data.admission import is_assistant
 from cluster.data.images import check_image_limits, is_data_uri, unwrap_source
@@ -28,12 +26,10 @@ from cluster.data.response import Response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.errors import IncompleteInput, InvalidInput, RewardError
-from cluster.types import Message, Score
+from cluster.types import Message
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
-
-logger = logging.getLogger(__name__)
 
 _IGNORE = "to score the text alone, set `media: ignore` for that entry of `rewards`"
 
@@ -115,33 +111,3 @@ def _check(
         raise IncompleteInput(NO_PIXELS)
     if uris is None and messages and is_assistant(messages[-1]) and has_media(messages[-1:]):
         raise InvalidInput(f"the response has an image, which a judge is not shown; {_IGNORE}")
-
-
-def may_need_media(result: object) -> TypeGuard[Score]:
-    """Return whether `result` is a score to which a model or a judge has contributed."""
-    if not isinstance(result, Score):
-        return False
-    if not result.components:
-        return not result.unrouted
-    return not all(c.source.startswith(("rule ", "call ")) for c in result.components.values())
-
-
-def describe_unseen_media(plan: RewardPlan | None, scores: Iterable[Score]) -> str:
-    """Return the warning about scores of samples whose media was not sent, or "" if none is due."""
-    if plan and not any(
-        not score.components or not plan.blind_names.isdisjoint(score.components)
-        for score in scores
-    ):
-        return ""
-    return (
-        "a prompt has an image, video or audio that the reward model or judge did not see, so the "
-        "reward rates the text alone; if that is intended, set `media: ignore` for that entry of "
-        "`rewards`"
-    )
-
-
-@cache
-def log_unseen_media(warning: str) -> None:
-    """Log a warning about media that a reward did not see, once per process."""
-    if warning:
-        logger.warning("%s%s.", warning[0].upper(), warning[1:])
