@@ -39,11 +39,13 @@ from cluster.data.verl_row import SAMPLER_KEYS, drop_keys
 from cluster.errors import IncompleteInput, InvalidInput, RewardError
 from cluster.integrations.function_inputs import Offer
 from cluster.integrations.media import needs_media
+from cluster.integrations.policy_text import find_policy
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.integrations.verl_manager import RewardManager as RewardManager
 from cluster.integrations.verl_metrics import FunctionMetrics
+from cluster.integrations.verl_reasoning import ReasoningStart
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.client.locate import URL_VARIABLE
 from cluster.serving.phase_mark import find_marked_phase
@@ -93,6 +95,7 @@ async def compute_score(
     fields: Sequence[str] = (),
     split_turns: bool = True,
     policy: str | None = None,
+    chat_template_kwargs: Mapping[str, Any] | None = None,
 ) -> ScoreDict:
     """Score one response for verl's reward loop.
 
@@ -118,12 +121,16 @@ async def compute_score(
         fields: The values to send to the service's rule-based rewards, custom reward functions and
             LLM judges: `data_source`, `ground_truth`, or keys of `extra_info`.
         split_turns: Whether to split a multi-turn rollout into turns, or score it as one response.
-        policy: The policy's Hub name or folder; see `HookService`.
+        policy: The policy's Hub name or folder; see `HookService`. A `<think>` that its template
+            opens is restored.
+        chat_template_kwargs: verl's `data.apply_chat_template_kwargs`. They are required if a
+            variable can switch that tag; `{}` selects the template's defaults.
     """
     service = _get_service(url, app, key, reward_router_address, policy)
     if extra_info and not SAMPLER_KEYS.isdisjoint(extra_info):
         extra_info = drop_keys(extra_info, SAMPLER_KEYS)
-    chats = [catch_invalid(_build_chat, solution_str, extra_info, prompt_key, split_turns)]
+    start = _find_start(policy, chat_template_kwargs)
+    chats = [catch_invalid(_build_chat, solution_str, extra_info, prompt_key, split_turns, start)]
     rows = _build_field_options(fields, [data_source], [ground_truth], [extra_info])
     options = build_call_options(None, None, *get_verl_progress(extra_info, extra_info))
     options["offers"] = partial(
@@ -158,12 +165,14 @@ def compute_score_batch(
     fields: Sequence[str] = (),
     split_turns: bool = True,
     policy: str | None = None,
+    chat_template_kwargs: Mapping[str, Any] | None = None,
 ) -> list[ScoreDict]:
     """Score all responses of a step in one call (`reward_manager: batch`). See `compute_score`."""
     service = _get_service(url, app, key, reward_router_address, policy)
     infos = [None] * len(solution_strs) if extra_infos is None else extra_infos
+    start = _find_start(policy, chat_template_kwargs)
     chats = [
-        catch_invalid(_build_chat, text, info, prompt_key, split_turns)
+        catch_invalid(_build_chat, text, info, prompt_key, split_turns, start)
         for text, info in zip(solution_strs, infos, strict=True)
     ]
     truths = [None] * len(solution_strs) if ground_truths is None else ground_truths
@@ -184,11 +193,22 @@ def _get_service(
     return hook_service(url, app, key, policy)
 
 
+def _find_start(policy: str | None, variables: Mapping[str, Any] | None) -> ReasoningStart | None:
+    name = find_policy(policy)
+    return ReasoningStart(name, variables) if name else None
+
+
 def _build_chat(
-    response: str, info: Mapping[str, Any] | None, prompt_key: str | None, split_turns: bool
+    response: str,
+    info: Mapping[str, Any] | None,
+    prompt_key: str | None,
+    split_turns: bool,
+    start: ReasoningStart | None,
 ) -> Conversation:
     info = info or {}
     prompt = _get_prompt(info, "prompt" if prompt_key is None else prompt_key)
+    if start:
+        response = start.restore(prompt, response)
     completion = _read_turns(response, info) if split_turns else response
     return build_conversation(prompt, completion)
 

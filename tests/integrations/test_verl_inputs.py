@@ -1,6 +1,7 @@
 """verl's hooks score what the policy saw and wrote, or give no reward."""
 
 import asyncio
+from functools import cache
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +10,8 @@ from support.public_templates import answer, user
 from support.rollouts import CALL, RESULT, WEATHER, generate, make_tokenizer
 
 from cluster.config import RewardConfig, TotalConfig
-from cluster.errors import IncompleteInput, InvalidInput, NotReady
+from cluster.data.response import parse_response
+from cluster.errors import ConfigError, IncompleteInput, InvalidInput, NotReady
 from cluster.integrations import media, verl
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.client import media as client_media
@@ -166,3 +168,64 @@ def test_a_tools_result_without_a_turn_count_gets_the_substitute():
 @pytest.mark.parametrize("text", ["call12It is 12.", "call\nobservation\n12\nassistant\nIt is 12."])
 def test_a_rollout_without_known_role_names_gets_the_substitute(text):
     assert by_function(text, {"num_turns": 4}) == FAILED
+
+
+@pytest.fixture(scope="module")
+def folder_of(tmp_path_factory):
+    @cache
+    def save(name):
+        folder = tmp_path_factory.mktemp(name)
+        make_tokenizer(name).save_pretrained(folder)
+        return str(folder)
+
+    return save
+
+
+@pytest.mark.parametrize("score", [by_function, by_batch])
+@pytest.mark.parametrize("prompt", ["Hi", [user("Hi")]])
+@pytest.mark.parametrize(
+    ("name", "variables", "opens"),
+    [
+        ("qwen3_thinking_2507", None, True),
+        ("qwen3_6", {}, True),
+        ("qwen3_6", {"enable_thinking": False}, False),
+        ("qwen3_5_nothink", {"enable_thinking": True}, True),
+        ("qwen3", None, False),
+        ("gemma4_v10", {"enable_thinking": False}, False),
+    ],
+)
+def test_the_function_restores_the_tag_that_the_template_opens(
+    scorer, folder_of, score, prompt, name, variables, opens
+):
+    score("So 24", {"prompt": prompt}, policy=folder_of(name), chat_template_kwargs=variables)
+    assert parse_response(first_request(scorer)).answer == ("" if opens else "So 24")
+
+
+def test_closed_reasoning_is_opened_once(scorer, folder_of):
+    name = "qwen3_thinking_2507"
+    options = {"tokenize": False, "add_generation_prompt": True}
+    templated = make_tokenizer(name).apply_chat_template([user("Hi")], **options)
+    for prompt in (templated, [user("Hi")]):
+        scorer.asked.clear()
+        by_function("Hm.\n</think>\n\n24", {"prompt": prompt}, policy=folder_of(name))
+        assert first_request(scorer) == [user("Hi"), answer("<think>\nHm.\n</think>\n\n24")]
+
+
+def test_the_first_turn_of_a_rollout_gets_the_tag(scorer, folder_of):
+    by_function(f"Hm.</think>{DECODED}", {"num_turns": 4}, policy=folder_of("qwen3_thinking_2507"))
+    assert first_request(scorer)[1] == answer("<think>\nHm.</think>call")
+
+
+@pytest.mark.parametrize("score", [by_function, by_batch])
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [
+        ("qwen3_6", "`enable_thinking`.*set `chat_template_kwargs`"),
+        ("qwen3_5_nothink", "`enable_thinking`.*set `chat_template_kwargs`"),
+        ("mistral_medium_3_5", "special token .*RewardManager"),
+        ("gemma4", "special token .*RewardManager"),
+    ],
+)
+def test_the_first_call_is_refused_if_the_reasoning_cannot_be_found(folder_of, score, name, remedy):
+    with pytest.raises(ConfigError, match=remedy):
+        score("24", policy=folder_of(name))
