@@ -80,5 +80,7 @@ def test_gpt2_takes_a_chat_template_and_keeps_its_end_token(hub_model, tmp_path)
     template = "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}"
     texts = [f"user: {p}<|endoftext|>assistant: {r}<|endoftext|>" for p, r in PAIRS]
     expected = [model(**tokenizer(text, return_tensors="pt")).logits.item() for text in texts]
-    config = EngineConfig(model=str(tmp_path), chat_template=template, dtype="float32")
+    config = EngineConfig(
+        model=str(tmp_path), chat_template=template, dtype="float32", pad_token="config"
+    )
     assert rewards(OfflineScorer.load(config), PAIRS) == pytest.approx(expected, abs=1e-3)

@@ -23,7 +23,7 @@ from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTok
 
 from cluster.config import EngineConfig
 from cluster.data.results import rewards_of
-from cluster.engine.checkpoint import locate
+from cluster.engine.checkpoint import ENDING_KEY, locate
 from cluster.engine.engine import Engine
 from cluster.engine.packing import pack
 from cluster.errors import ConfigError
@@ -121,7 +121,9 @@ def _with_reward_head(model: str, report: Callable[[str], None]) -> Iterator[str
         torch.manual_seed(0)
         classifier: Any = AutoModelForSequenceClassification
         tokenizer: Any = AutoTokenizer.from_pretrained(model)
-        classifier.from_pretrained(model, num_labels=1, pad_token_id=None).save_pretrained(folder)
+        module = classifier.from_pretrained(model, num_labels=1, pad_token_id=None)
+        module.config.update({ENDING_KEY: "template"})  # Otherwise its pad token would be open.
+        module.save_pretrained(folder)
         tokenizer.save_pretrained(folder)
         yield folder
 

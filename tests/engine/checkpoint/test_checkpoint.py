@@ -157,9 +157,8 @@ def test_a_head_saved_under_a_trainers_name_gives_the_same_reward(
 @pytest.mark.parametrize("numerics", ["reference", "invariant"])
 def test_a_pad_token_that_ends_turns_is_read_as_transformers_reads_it(folder, tiny, numerics):
     edit_config(folder, pad_token_id=tiny.closing_ids[-1])
-    report = verify(
-        EngineConfig(model=str(folder), device="cpu", numerics=numerics, dtype="float32")
-    )
+    settings = {"device": "cpu", "numerics": numerics, "dtype": "float32", "pad_token": "config"}
+    report = verify(EngineConfig(model=str(folder), **settings))
     assert report.passed
     assert len({row.pipeline for row in report.rows}) > 5
 

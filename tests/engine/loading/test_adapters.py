@@ -37,7 +37,7 @@ def adapters(tmp_path_factory, random_checkpoint):
     all_layers = {"target_modules": "all-linear", "exclude_modules": ["score"]}
     save_with_head(folders["harmless"], random_checkpoint, seed=2, **all_layers)
     tokenizer = AutoTokenizer.from_pretrained(random_checkpoint)
-    tokenizer.pad_token = tokenizer.eos_token
+    tokenizer.pad_token = "<|end_of_text|>"
     tokenizer.save_pretrained(folders["harmless"])
     return folders
 
