@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from cluster.data.results import catch_invalid
+from cluster.errors import ConfigError
 from cluster.integrations.policy_tokens import find_policy_tokens
 from cluster.integrations.samples import build_conversation, select_fields, to_messages
 from cluster.integrations.service import hook_service
@@ -61,6 +62,12 @@ class SingleTurn:
         policy = find_policy_tokens(settings.get("policy"), has_ids=False)
         variables = settings.get("chat_template_kwargs")
         self._reader = policy and TurnReader(policy, variables, _PASS_THE_VARIABLES)
+        if self._reader and (tag := self._reader.find_removed_tag()):
+            raise ConfigError(
+                f"SkyRL removes the special token {tag}, which ends the policy's reasoning, before "
+                "it calls an environment; turn reasoning off with `enable_thinking: false` in "
+                "`chat_template_kwargs`"
+            )
         self._prompt: list[Any] = []
         self._metrics: dict[str, float | None] = {}
 

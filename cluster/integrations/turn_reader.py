@@ -16,6 +16,7 @@ from cluster.data.converter import Converter
 from cluster.data.header_replies import get_header_reader
 from cluster.data.results import catch_invalid
 from cluster.data.text.generation import continue_turn
+from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.errors import ConfigError
 from cluster.integrations.policy_tokens import PolicyTokens
 from cluster.types import ChatWithTools, Message
@@ -94,6 +95,12 @@ class TurnReader:
                 f"reasoning, and the trainer does not pass its value; {self._remedy}"
             )
 
+    def find_removed_tag(self) -> str | None:
+        """Return the special token that ends the reasoning, unless a variable turns that off."""
+        values = (self._variables or {}).values()
+        is_off = any(value is False or value == "none" for value in values)
+        return None if is_off else _find_special_closing(self.policy)
+
     def find_start(self, history: Sequence[Any]) -> TurnStart:
         """Return how the template begins the turn after the messages `history`."""
         key = repr(history)
@@ -115,6 +122,15 @@ def _render(policy: PolicyTokens, history: Sequence[Any], variables: Mapping[str
             options = {**variables, "add_generation_prompt": True, "tokenize": False}
             return str(policy.tokenizer.apply_chat_template(messages, **options))
     return ""
+
+
+@lru_cache(maxsize=4)
+def _find_special_closing(policy: PolicyTokens) -> str | None:
+    added = policy.tokenizer.added_tokens_decoder.values()
+    special = {token.content for token in added if token.special}
+    template = str(policy.tokenizer.chat_template)
+    closings = (tags.closing for tags in REASONING_TAGS)
+    return next((tag for tag in closings if tag in special and tag in template), None)
 
 
 @lru_cache(maxsize=8)

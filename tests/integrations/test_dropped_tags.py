@@ -19,6 +19,7 @@ from support.trainer_forms import (
     by_trl,
     by_trl_parsed,
     by_verifiers,
+    by_verl_function,
     by_verl_manager,
 )
 
@@ -172,7 +173,7 @@ def by_trl_without_ids(one):
     return bind_variables(one)([one.asked], [[answer(one.text)]])
 
 
-@pytest.mark.parametrize("hook", [by_skyrl, by_trl_without_ids])
+@pytest.mark.parametrize("hook", [by_skyrl, by_verl_function, by_trl_without_ids])
 def test_a_hook_without_ids_restores_the_tag_of_the_named_template(hook, send, name_policy):
     name_policy(OPENS)
     assert send(hook, make_rollout(OPENS, False)).answer == "36."
@@ -187,6 +188,13 @@ def test_skyrl_asks_for_the_variables_before_the_policy_writes(policies):
     environment = skyrl.environment(object)(policy=str(policies[OPENS]))
     with pytest.raises(ConfigError, match=r"`enable_thinking`.*`chat_template_kwargs`"):
         environment.init([ASKED])
+
+
+def test_skyrl_refuses_a_policy_whose_reasoning_it_would_hide(policies):
+    environment = partial(skyrl.environment(object), policy=str(policies[OWN_TOKENS]))
+    with pytest.raises(ConfigError, match=r"removes the special token \[/THINK\]"):
+        environment()
+    assert environment(chat_template_kwargs={"reasoning_effort": "none"}).init([ASKED])
 
 
 def test_slime_needs_the_tokenizer_to_restore_special_tokens():

@@ -170,7 +170,8 @@ def by_verl_manager(one):
 
 def by_verl_function(one):
     extra_info = {"prompt": [*one.asked, *one.earlier]}
-    return verl.compute_score_sync("", one.text, None, extra_info, failed=FAILED)["score"]
+    options = {"failed": FAILED, "chat_template_kwargs": one.chat_template_kwargs}
+    return verl.compute_score_sync("", one.text, None, extra_info, **options)["score"]
 
 
 def by_openrlhf(one):

@@ -39,6 +39,8 @@ SUCCESSORS = {
 """Half of the responses never leave their reasoning, which ends with the right number."""
 MODEL_WEIGHT = 0.1
 JUDGE_WEIGHT = 0.01
+SLOW_MACHINE = re.compile("Failed to get queue length|ServeController")
+"""Matches Ray's own warnings about slow processes."""
 
 
 def find_response(asked):
@@ -130,4 +132,5 @@ def test_finished_cut_off_and_unclosed_reasoning(tmp_path, monkeypatch):
     assert list(by_trl) == by_verl == by_futures
     assert by_trl == pytest.approx([*map(compute_reward, prompts, texts)], abs=1e-4)
     assert {find_response(asked) for asked in judge.asked} == {"", RIGHT, WRONG}
-    assert re.findall(".*WARNING.*", log) == []
+    warnings = re.findall(r".*\bWARNING\b.*", log)
+    assert [line for line in warnings if not SLOW_MACHINE.search(line)] == []
