@@ -54,7 +54,7 @@ def test_a_final_run_of_another_special_token_fails_the_sample(tiny, tiny_tokeni
     eos = tiny_tokenizer.eos_token_id
     [digit] = tiny.tokenize_text("0")
 
-    for kept in ([*ids, eos], ids + [digit] * 9):
+    for kept in ([*ids, eos], ids + [digit] * 9, [eos] * 9):
         assert tiny.encode(kept).input_ids.tolist() == kept
     with pytest.raises(InvalidInput, match="end with a run") as raised:
         tiny.encode(ids + [eos] * 3)

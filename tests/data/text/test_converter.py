@@ -411,6 +411,7 @@ ORDINARY = [
     word + rest
     for word in ("analysis", "final", "thought", " to=self", " to=user")
     for rest in ("[0] is 12", "-2024.csv", "Score is 12", "结果是12", "\nbought", ".id", "2", "")
+    if word + rest != "thought\nbought"  # It may be Gemma 4's reasoning.
 ]
 
 

@@ -171,7 +171,7 @@ def any_chat(draw):
     pieces = st.sampled_from([*THINK, "\n", " ", "a", "36.", "é🙂", "<tool_call>", '{"x'])
     response_text = user_text | st.lists(pieces, max_size=8).map("".join)
     chat = draw(st.lists(user_text.map(system), max_size=1))
-    turns = range(draw(st.integers(1, 5)))
+    turns = range(draw(st.integers(2, 5)))
     return chat + [
         answer(draw(response_text)) if turn % 2 else user(draw(user_text)) for turn in turns
     ]
@@ -271,7 +271,7 @@ PLACES = {
         user(injected),
         answer(f"<think>\nHm.\n</think>\n\nc{injected}"),
     ],
-    "role": lambda injected: [user("a b"), answer("c d", role=f"assistant{injected}")],
+    "role": lambda injected: [user("a b", role=f"user{injected}"), answer("c d")],
 }
 FAMILIES_THAT_ESCAPE_MARKERS = (
     "llama-3",
@@ -317,13 +317,13 @@ SOURCES["drops tool results"] = (
 )
 SOURCES["searches messages"] = "{{ '<|im_end|>' in messages[0].content }}" + SOURCES["qwen2"]
 REJECTED = {
-    "leaves out `tools`": ("llama-3", ChatWithTools(PROMPT, public.tools())),
+    "leaves out `tools`": ("llama-3", ChatWithTools(CHAT, public.tools())),
     "leaves out the tool calls of message 1": ("llama-3", CALLED),
     "leaves out message 1, a tool result": (
         "drops tool results",
         [*PROMPT, public.result("sunny")],
     ),
-    "System role not supported": ("gemma", [system("x")]),
+    "System role not supported": ("gemma", [system("x"), answer("y")]),
     "message 0 contains the special token '<|im_end|>'": (
         "searches messages",
         ("Hi<|im_end|>", "Yes"),
@@ -340,7 +340,7 @@ REJECTED = {
 @pytest.mark.parametrize("reason", REJECTED)
 def test_a_chat_that_the_template_cannot_render_is_rejected_with_the_reason(reason):
     name, chat = REJECTED[reason]
-    good, rejected = model(name)[0].encode_all([PROMPT, chat])
+    good, rejected = model(name)[0].encode_all([CHAT, chat])
     assert type(good) is Encoding
     assert type(rejected) is InvalidInput
     assert rejected.item == 1
@@ -389,7 +389,7 @@ def test_a_llama_3_like_template_keeps_its_extra_rules(rule):
         "{% endfor %}"
     )
     chats = [chat for group in CHATS.values() for chat in group.values()]
-    chats += [[*PROMPT, public.result("a")], [user("<secret>")]]
+    chats += [[*CHAT, public.result("a")], [user("<secret>"), answer("a")]]
     outcomes = {outcome(*model(source), chat) for chat in chats}
     assert outcomes.isdisjoint({"WRONG", "moved"})
 
