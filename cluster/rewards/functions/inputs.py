@@ -27,6 +27,7 @@ from cluster.data.trainer_values import (
     UNSENT,
     split_trainer_values,
 )
+from cluster.data.unsent_values import read_marks
 from cluster.errors import IncompleteInput, TooLong
 
 MISSING: Any = object()
@@ -48,7 +49,7 @@ class Inputs:
     def __init__(self, response: Response) -> None:
         self._response = response
         self.fields, values = split_trainer_values(response.fields)
-        self._values = dict(values)
+        self._values = read_marks(values)
         if values.get(PARSED_TEXT, response.text) != response.text:  # This is a control.
             self._values.pop(QUERY, None)
             self._values[TEXT] = response.text
