@@ -6,14 +6,12 @@ They get neither the templated prompt nor the response's special tokens.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any
 
 from cluster.data.conversation import make_user_message
 from cluster.data.text.generation import continue_turn
-from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.errors import ConfigError
-from cluster.integrations.policy_tokens import PolicyTokens, load_policy_tokens
+from cluster.integrations.policy_tokens import load_policy_tokens
 from cluster.integrations.samples import to_messages
 from cluster.integrations.turn_reader import TurnReader
 
@@ -35,16 +33,14 @@ class ReasoningStart:
     """
 
     def __init__(self, policy: str, variables: Mapping[str, Any] | None) -> None:
-        tokens = load_policy_tokens(policy)
-        is_off = any(value is False or value == "none" for value in (variables or {}).values())
-        if not is_off and (tag := _find_removed_tag(tokens)):
+        self._reader = TurnReader(load_policy_tokens(policy), variables, _PASS_THE_VARIABLES)
+        if tag := self._reader.find_removed_tag():
             raise ConfigError(
                 f"verl removes the special token {tag}, which ends the policy's reasoning, before "
                 "it calls a reward function; use cluster.integrations.verl's RewardManager. If "
                 "the policy does not reason, set `chat_template_kwargs: {enable_thinking: false}` "
                 "in reward_kwargs"
             )
-        self._reader = TurnReader(tokens, variables, _PASS_THE_VARIABLES)
 
     def restore(self, prompt: str | list[Any], response: str) -> str:
         """Return `response` with the start that the template writes after `prompt`.
@@ -57,12 +53,3 @@ class ReasoningStart:
         history = [make_user_message(prompt)] if isinstance(prompt, str) else to_messages(prompt)
         self._reader.check(history)
         return continue_turn(self._reader.find_start(history).prefill, response)
-
-
-@lru_cache(maxsize=4)
-def _find_removed_tag(policy: PolicyTokens) -> str | None:
-    added = policy.tokenizer.added_tokens_decoder.values()
-    special = {token.content for token in added if token.special}
-    template = str(policy.tokenizer.chat_template)
-    closings = (tags.closing for tags in REASONING_TAGS)
-    return next((tag for tag in closings if tag in special and tag in template), None)
