@@ -108,7 +108,8 @@ class GenerationFormat:
                     f"the response starts with {opened[0]!r}, like reasoning whose special tokens "
                     "were removed, so nothing marks where its answer starts; decode responses with "
                     "their special tokens (in verl, use cluster.integrations.verl's "
-                    "RewardManager), or send `reasoning_content`"
+                    "RewardManager), send `reasoning_content`, or set `policy` if the policy has "
+                    "no such reasoning"
                 ).blame_sample()
         for opening in self.answer_openings:
             if opened := opening.match(text):
