@@ -39,8 +39,7 @@ from cluster.engine.loading.adapter_loading import open_peft_folder, silence_loa
 from cluster.engine.loading.loading import load_module
 from cluster.engine.recurrence.layers import avoid_fla_in_float32
 from cluster.engine.self_checks.default_attention import select_transformers_attention
-from cluster.engine.self_checks.trials import disable_cudnn_attention
-from cluster.engine.transformers_attention import set_attention
+from cluster.engine.transformers_attention import disable_cudnn_attention, set_attention
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools
 

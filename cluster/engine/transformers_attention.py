@@ -9,6 +9,8 @@ at a time and so never holds a whole score matrix.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -21,6 +23,21 @@ EAGER_BLOCKS = "eager_blocks"
 BLOCK_QUERIES = 512
 SOFT_CAPPED_TYPES = ("gemma2", "vaultgemma", "t5gemma")
 """The models with soft-capped attention for which a Transformers version defaults to `sdpa`."""
+
+
+@contextmanager
+def disable_cudnn_attention() -> Iterator[None]:
+    """Keep SDPA from selecting cuDNN within the block, as it would on Hopper and Blackwell GPUs.
+
+    FlashAttention does not need cuDNN, so a broken installation of it must not fail a check.
+    """
+    backend: Any = torch.backends.cuda
+    before = backend.cudnn_sdp_enabled()
+    backend.enable_cudnn_sdp(False)
+    try:
+        yield
+    finally:
+        backend.enable_cudnn_sdp(before)
 
 
 def set_attention(module: Any, name: str) -> None:

@@ -27,7 +27,7 @@ from cluster.engine.images.files import decode
 from cluster.engine.images.processor import ImageProcessor
 from cluster.engine.packing import Batch, IntArray
 from cluster.engine.progress import heartbeat
-from cluster.engine.self_checks.trials import disable_cudnn_attention
+from cluster.engine.transformers_attention import disable_cudnn_attention
 from cluster.errors import InvalidInput
 from cluster.types import Encoding, ImageFile
 

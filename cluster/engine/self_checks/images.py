@@ -26,11 +26,10 @@ from cluster.engine.packing import pack
 from cluster.engine.recurrence.layers import avoid_fla_in_float32
 from cluster.engine.self_checks.trials import (
     differ_beyond_rounding,
-    disable_cudnn_attention,
     measure_relative_error,
     summarize_error,
 )
-from cluster.engine.transformers_attention import set_attention
+from cluster.engine.transformers_attention import disable_cudnn_attention, set_attention
 from cluster.types import Encoding
 
 MAX_INPUT_ERROR = 2.0**-9

@@ -60,21 +60,6 @@ def disable_tf32() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def disable_cudnn_attention() -> Iterator[None]:
-    """Keep SDPA from selecting cuDNN within the block, as it would on Hopper and Blackwell GPUs.
-
-    FlashAttention does not need cuDNN, so a broken installation of it must not fail a check.
-    """
-    backend: Any = torch.backends.cuda
-    before = backend.cudnn_sdp_enabled()
-    backend.enable_cudnn_sdp(False)
-    try:
-        yield
-    finally:
-        backend.enable_cudnn_sdp(before)
-
-
 def build_trial_chats(
     config: Any, max_tokens: int, n_prompt: int = PROMPT_TOKENS
 ) -> list[Encoding]:
