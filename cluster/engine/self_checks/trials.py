@@ -17,6 +17,7 @@ from torch import Tensor
 from cluster.engine.fp8 import FP8
 from cluster.engine.heads.head_layers import RewardHead
 from cluster.engine.model.model import find_compute_weight
+from cluster.engine.transformers_attention import disable_cudnn_attention
 from cluster.errors import ModelRefused
 from cluster.types import Encoding
 
