@@ -47,7 +47,9 @@ def _read_completion(row: Row | BrokenRow) -> _Completion | None:
     if isinstance(row, BrokenRow) or not (log := find_logged_rollout(row.value)):
         return None
     messages = catch_invalid(deserialize, row.value[log.response], True)
-    last = messages[-1] if isinstance(messages, list) and messages else None
+    if not (isinstance(messages, list) and messages):
+        return None
+    last = messages[-1]
     if not isinstance(last, dict) or last.get("role") != "assistant":
         return None
     if last.get("reasoning_content") or not isinstance(last.get("content"), str):

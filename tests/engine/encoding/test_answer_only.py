@@ -95,4 +95,4 @@ def test_a_file_is_scored_by_its_answers_and_a_run_keeps_its_meaning(tmp_path):
     assert rewards == pytest.approx([expected] * 2, abs=1e-4)
     claim(tmp_path, {"engine": {"model": "tiny"}})  # as an earlier release wrote it
     with pytest.raises(ConfigError, match="answer_only"):
-        claim(tmp_path, {"engine": EngineConfig(answer_only=True)})
+        claim(tmp_path, {"engine": EngineConfig(model="tiny", answer_only=True)})
