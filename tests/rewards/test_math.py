@@ -133,6 +133,8 @@ def test_math_takes_a_final_correction_but_not_a_check(first):
         ([r"\frac{1 \pm \sqrt{7}}{3}", r"\frac{1-\sqrt7}{3}, \frac{1+\sqrt7}{3}"], ["3"]),
         (["6 \text{ liters}", "The volume is 6.", "The answer is: 6", "6"], ["7"]),
         (["="], ["<"]),
+        (["twelve", "Twelve", "12"], ["twenty", "2"]),
+        (["forty-two", "42"], ["forty", "2"]),
         (["8:30"], ["4:15"]),
         (["10:15", "2:3"], ["3:2"]),
         (["1:2:5", "2:4:10"], ["1:5:2"]),
@@ -313,3 +315,44 @@ def test_only_text_without_a_value_is_dropped_from_a_box(box, reference, reward)
 )
 def test_math_reads_degrees_greek_capitals_and_solved_inequalities(result, reference, reward):
     assert grade(rf"So $\boxed{{{result}}}$.", reference) == reward
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["The answer is not 12.", "Answer: not 12", "#### not 12", "<answer>not 12</answer>",
+     "The answer isn't 12.", "The answer cannot be 12.", r"The answer is not $\boxed{12}$.",
+     "The answer is not 13 or 12.", "We get 12. The answer is **not** equal to 12.",
+     "I don't think the answer is 12.", "The answer is neither 11 nor 12.", "答案不是12",
+     "It is not <|begin_of_box|>12<|end_of_box|>"],
+)  # fmt: skip
+def test_a_denied_result_gets_0(text):
+    assert grade(text, "12") == 0
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["The answer is not 13 but 12.", "The answer is 12, not 13.", "<answer>12, not 13</answer>",
+     "The answer is not 13. It is 12.", r"It is not 13 but \boxed{12}",
+     "Since it is not 13, we get 12.", r"So k cannot be \boxed{12}.",
+     "Answer: The number that is not prime is 12."],
+)  # fmt: skip
+def test_a_denial_of_something_else_leaves_the_result(text):
+    assert [grade(text, "12"), grade(text, "13")] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("reference", "same", "others"),
+    [
+        (r"5 \text{ cm}", ["", "cm", "centimetres", "cm long"], ["km", "inches", "cm^2", "cm/s"]),
+        ("5 km/h", ["kph", "kilometers per hour", "km an hour"], ["mph", "m/s"]),
+        ("5 square meters", ["m^2", "sq m"], ["meters", "square feet"]),
+        ("5 hours", ["hrs", "hours a day", "in all"], ["minutes"]),
+        ("5 mL", ["cubic centimeters"], ["liters"]),
+        (r"5^\circ C", ["degrees", "degrees Celsius"], ["degrees Fahrenheit"]),
+        ("5 apples", ["fruits", "kg"], []),
+    ],
+)
+def test_two_known_units_must_be_the_same(reference, same, others):
+    for form in (r"\boxed{5 \text{ @}}", r"$\boxed{5}$ @", "Answer: 5 @", "So it is 5 @."):
+        texts = [form.replace("@", unit) for unit in same + others]
+        assert [text for text in texts if grade(text, reference)] == texts[: len(same)]

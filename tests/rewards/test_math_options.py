@@ -11,7 +11,8 @@ pytest.importorskip("math_verify")
 PLACES = [
     "\\boxed{@}", "So it is $\\boxed{\\text{@}}$.", "<answer>@</answer>", "<answer>\n@", "#### @",
     "It is <|begin_of_box|>@<|end_of_box|>.", "The correct option is @", "Correct choice: @",
-    "(A) is too small.\nTherefore, the best choice is:\n\n**@**",
+    "(A) is too small.\nTherefore, the best choice is:\n\n**@**", "@", "Answer: @",
+    "<think>It is D.</think>\n\n@",
     "<answer>The right option is @</answer>", "We get $\\boxed{36}$. So the answer is @",
 ]  # fmt: skip
 CHOICES = [
@@ -19,7 +20,9 @@ CHOICES = [
     "(B) Anglo-Saxon kings", "B (the kidney)", "B - the kidney", "\\textbf{(B)}\\ 36",
     "\\textbf{(B) }\\frac{1}{2}", "(B) -5", "B. A fall in prices", "B. 250 J",
     "B. I and II only", "B. Not enough data", "B. Heat or light", "B - kidney", "B - Yes",
-    "B - DNA",
+    "B - DNA", "B. Vitamin C", "B. Point D", "B. I only", "B. World War I", "B. Both A and C",
+    "B. D", "B - red", "B - non-polar", "B. If prices rise", "B. > 5", "B. (a) 2, (b) 3",
+    "B, not D", "B because D is too small", "(B) -$1,000", "b", "'B'",
 ]  # fmt: skip
 NO_CHOICES = [
     "(B) or (D)", "B or D", "B, D", "B/D", "(B) and (D)", "(B), D", "B. D.",
@@ -28,10 +31,11 @@ NO_CHOICES = [
     "B. Wait, it is the liver", "B. kidney is wrong", "B(2, 3)",
     "B (2, 3)", "B + 1", "B - 1", "B:C", "B.5", "(B) + 1", "(B)^2", "(B)(x + 1)", "(B) \\times 2",
     "B - sin x", "(B) \\le 5", "b. kidney", "B. kidney, c. liver", "B. 36 C.40",
-    "B. kidney, but it could be the liver", "B. kidney or A liver",
+    "B. kidney, but it could be the liver", "B. kidney or A liver", "not (B)",
+    "(B) is wrong", "(B) or the liver", "(B) if it is a kidney", "B cells", "A, B, C or D",
+    "A. B. C. D.", "(A) (B) (C)", "B and D are correct", "anything but B", "Vitamin B",
+    "B: 12, C: 13", "B. kidney / C. liver", "B, though it might be D", "either B or D",
 ]  # fmt: skip
-LONE_LETTERS = ["not (B)", "(B) is wrong", "(B) or the liver", "(B) if it is a kidney", "B cells"]
-"""In an element, the only value among words is the result, so these choose B there."""
 
 
 def grade(text, reference):
@@ -47,10 +51,8 @@ def test_an_option_may_have_its_text(place):
 
 @pytest.mark.parametrize("place", PLACES)
 def test_hedges_lists_denials_and_formulas_choose_no_option(place):
-    is_element = "<" in place or "#" in place
-    choices = NO_CHOICES if is_element else NO_CHOICES + LONE_LETTERS
-    texts = [place.replace("@", choice) for choice in choices]
-    assert [text for text in texts if grade(text, "B")] == []
+    texts = [place.replace("@", choice) for choice in NO_CHOICES]
+    assert [(text, letter) for text in texts for letter in "ABCD" if grade(text, letter)] == []
 
 
 @pytest.mark.parametrize(
@@ -75,25 +77,49 @@ def test_hedges_lists_denials_and_formulas_choose_no_option(place):
         ("The correct option is C. Or D.", ""),
         ("The correct option is C. That is wrong.", ""),
         ("The correct option is C. The correct option is none of these.", ""),
-        ("The correct option is B. The correct option is C.", ""),
-        ("The correct option is B or C. \\boxed{\\text{C. liver}}", ""),
+        ("The correct option is B. The correct option is C.", "C"),
+        ("The correct option is B or C. \\boxed{\\text{C. liver}}", "C"),
         ("It is not \\boxed{\\text{C. liver}}.", ""),
         ("It is (B) or \\boxed{\\text{C. liver}}.", ""),
         ("It is (B), \\boxed{\\text{C. liver}}.", ""),
         ("\\boxed{\\text{B. kidney}} \\boxed{\\text{C. liver}}", ""),
-        ("\\boxed{\\text{C. liver}}. The answer is (B).", ""),
+        ("\\boxed{\\text{C. liver}}. The answer is (B).", "C"),
         ("\\boxed{C. 36}. On reflection it is \\boxed{40}.", ""),
         ("<answer>B. kidney</answer><answer>C. liver</answer>", ""),
-        ("#### B. Kidney\nIt filters.\n#### C. Liver", ""),
+        ("#### B. Kidney\nIt filters.\n#### C. Liver", "C"),
         ("<think>The correct option is C.</think>Who knows.", ""),
         ("\\boxed{B}. The correct option is C.", "B"),
-        ("<answer>B. Vitamin C</answer>", "C"),
+        ("<answer>B. Vitamin C</answer>", "B"),
         ("#### B\nThe correct option is C.", "B"),
-        ("I guess the answer is (B). The correct option is C.", "B"),
+        ("I guess the answer is (B). The correct option is C.", "C"),
+        ("\\boxed{A}, no wait, \\boxed{B}", "B"),
+        ("\\boxed{A}\nAnswer: B", "B"),
+        ("Answer: A. Wait, it is B.", "B"),
+        ("The answer is not A but B.", "B"),
+        ("The answer is not \\boxed{B}.", ""),
+        ("The answer cannot be B.", ""),
+        ("The answer is B. It could also be C.", ""),
+        ("Answer: A\nB\nC\nD", ""),
+        ("The incorrect statement is \\boxed{\\text{B. Cats bark}}.", "B"),
+        ("\\boxed{\\text{B. kidney}}. A, C and D fail. Any questions?", "B"),
+        ("Answer: B\n\nA. This is too small.\nC. This is too large.", "B"),
+        ("<answer>The kidney (B)</answer>", "B"),
+        ("It opens upwards. So the graph is $B$.", "B"),
+        ("A. The liver makes bile.\nB. The kidney filters", ""),
     ],
 )
 def test_a_response_is_right_for_at_most_one_letter(text, letters):
     assert "".join(letter for letter in "ABCD" if grade(text, letter)) == letters
+
+
+@pytest.mark.parametrize(
+    "reference",
+    ["(B)", "B.", "(b)", r"\text{B}", r"\textbf{(B)},", r"(\text{B})", "$B$", r"So \boxed{B}.",
+     "#### B", "Option B", "The answer is (B)."],
+)  # fmt: skip
+def test_a_reference_may_format_its_letter(reference):
+    texts = ["B. The kidney", r"\boxed{B}", "<answer>A. Point B</answer>"]
+    assert [grade(text, reference) for text in texts] == [1, 1, 0]
 
 
 @pytest.mark.parametrize(("reference", "letter"), [("K", "K"), ("b", "B"), ("AB", "AB")])
@@ -103,7 +129,16 @@ def test_only_a_capital_up_to_j_is_an_option(reference, letter):
 
 @pytest.mark.parametrize(
     "numerals",
-    ["I, III", "I, III and IV", "(I), (II)", "(I) (IV)", "I - III", "I, VIII", "(I), (IX)"],
+    [
+        "I, III",
+        "I, III and IV",
+        "(I), (II)",
+        "(I) (IV)",
+        "I - III",
+        "I, VIII",
+        "(I), (IX)",
+        "I. II. III.",
+    ],
 )
 def test_a_list_of_roman_numerals_is_not_option_i(numerals):
     assert grade(f"\\boxed{{\\text{{{numerals}}}}}", "I") == 0
@@ -116,7 +151,15 @@ def test_an_options_text_may_be_a_roman_numeral(choice, letter):
 
 @pytest.mark.parametrize("place", PLACES)
 def test_a_letter_minus_a_product_is_not_an_option(place):
-    formulas = ["E - mgh", "(E) - mgh", "E - nRT", "E - abc", "E - GMm/r", "E - mgh \\sin x"]
+    formulas = [
+        "E - mgh",
+        "E - Mgh",
+        "(E) - mgh",
+        "E - nRT",
+        "E - abc",
+        "E - GMm/r",
+        "E - mgh \\sin x",
+    ]
     texts = [place.replace("@", formula) for formula in formulas]
     assert [text for text in texts if grade(text, "E")] == []
 

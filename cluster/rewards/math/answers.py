@@ -4,7 +4,7 @@
 2. `notation.py` normalizes it.
 3. `values.py` compares it: by value if math-verify can parse all of it, and else as text.
 
-If the reference is an option's letter, `options.py` also finds it before the option's text.
+If the reference is an option's letter, `options.py` alone reads the response.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple
 import sympy
 
 from cluster.rewards.math.notation import normalize, to_plain_text
-from cluster.rewards.math.options import LETTERS, find_option
+from cluster.rewards.math.options import find_option, read_option_reference
 from cluster.rewards.math.results import Candidate, find_readings, find_reference, find_stated_value
 from cluster.rewards.math.values import Result, evaluate, is_equal, is_time, search
 
@@ -35,6 +35,8 @@ class ReferenceCheck(NamedTuple):
 
 def check_reference(reference: str) -> ReferenceCheck:
     """Return whether a reference is compared by value, only as text, or not at all."""
+    if read_option_reference(reference):
+        return ReferenceCheck("value")
     result, *stated = _read_reference(reference)
     if not result.text:
         return ReferenceCheck("unusable", "it has only punctuation or formatting")
@@ -54,20 +56,15 @@ def is_valid_reference(reference: str) -> bool:
 
 def is_correct(answer: str, reference: str) -> bool:
     """Return whether the final result in `answer` has the value of a valid `reference`."""
-    if _is_equivalent(answer, reference) or _chooses_option(answer, reference.strip()):
+    if letter := read_option_reference(reference):
+        return find_option(answer) == letter
+    if _is_equivalent(answer, reference):
         return True
     euler_answer, euler_reference = (_MAYBE_EULER.sub(r"\1 \2", t) for t in (answer, reference))
     if euler_reference != reference and _is_equivalent(answer, euler_reference):
         return True
     # In plain text, math-verify would take the -3 out of `5e -3`.
     return euler_answer != answer and _is_equivalent(euler_answer, euler_reference, needs_e=True)
-
-
-def _chooses_option(answer: str, letter: str) -> bool:
-    if letter not in LETTERS or find_option(answer) != letter:
-        return False
-    # One response must not be right for two letters, by a different reading for each.
-    return not any(_is_equivalent(answer, other) for other in LETTERS if other != letter)
 
 
 def _is_equivalent(answer: str, reference: str, needs_e: bool = False) -> bool:
@@ -95,8 +92,9 @@ def _read_reference(reference: str) -> tuple[Result, ...]:
 
 def _read_candidate(candidate: Candidate) -> Result:
     if candidate.kind == "prose":
-        return search(candidate.text)
-    normalized = normalize(candidate.text)
-    return (
-        evaluate(normalized) if candidate.kind == "formula" else Result(to_plain_text(normalized))
-    )
+        result = search(candidate.text)
+    elif candidate.kind == "formula":
+        result = evaluate(normalize(candidate.text))
+    else:
+        result = Result(to_plain_text(normalize(candidate.text)))
+    return result._replace(following=result.following + candidate.following)

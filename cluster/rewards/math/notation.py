@@ -91,6 +91,16 @@ _THOUSANDS = re.compile(
     r"(?:\A|(?<==)|(?<=approx)|(?<=\}\{)|(?<=frac \{)|(?<=\D\. ))"
     r" ?-?[1-9]\d{0,2}(?:[ ,]\d{3})+(?![\d,/])"
 )
+_ONES = (
+    "zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen "
+    "fifteen sixteen seventeen eighteen nineteen"
+)
+_TENS = "twenty thirty forty fifty sixty seventy eighty ninety"
+_NUMBER_WORDS = {word: str(n) for n, word in enumerate(_ONES.split())} | {
+    ten + one: str(10 * tens + ones)
+    for tens, ten in enumerate(_TENS.split(), start=2)
+    for ones, one in enumerate(["", *_ONES.split()[1:10]])
+}
 
 
 def normalize_text(text: str) -> str:
@@ -123,6 +133,7 @@ def normalize(formula: str) -> str:
     for degrees in (r"^{\circ }", r"^{\text{o}}"):
         text = text.replace(degrees, r"^\circ ")
     text = _THOUSANDS.sub(lambda m: m[0].replace(",", "").replace(" ", ""), text)
+    text = _NUMBER_WORDS.get(re.sub(r"\\text\{|\}(?: ?-? ?(?=\\)|\Z)", "", text).lower(), text)
     text = _keep_case(text)
     # A sign such as `=` can be the whole result.
     return text.strip() or formula.replace("\\boxed", "").strip("$ \n")

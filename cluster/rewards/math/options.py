@@ -1,133 +1,266 @@
 """Finds the option that a response to a multiple-choice question chooses, such as `B. The kidney`.
 
-A response chooses at most one option, so naming more of them never raises its expected reward. The
-option's text is not checked, because a reference has only the letter.
+This is the only reader for a reference that is an option. A response chooses at most one, so naming
+more of them never raises its expected reward. The option's text is not checked, because a reference
+has only the letter.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from functools import lru_cache
 
-from cluster.rewards.math.markers import BOX_END, BOX_START, find_boxes
+from cluster.rewards.math.denials import GUESS, LEAD_CHARS, denies, denies_answer
+from cluster.rewards.math.markers import BOX_END, BOX_START, extract_marked_result, find_boxes
 from cluster.rewards.math.notation import normalize_text
+from cluster.rewards.math.results import find_reference, find_stated_value
 
-LETTERS = tuple("ABCDEFGHIJ")
+CHOICE_CHARS = 500
+"""How much of the text after a marker is read."""
+MAX_STATEMENTS = 20
+"""How many of the last statements are read, if they name no option."""
 
-# These two characters replace the start and the end of every kind of marker.
+# These two characters replace the start and the end of a box or an element.
 _OPEN = "\x02"
 _CLOSE = "\x03"
-_MARKERS = {"<answer>": _OPEN, "</answer>": _CLOSE, BOX_START: _OPEN, BOX_END: _CLOSE}
+_TAG = re.compile("|".join(map(re.escape, ["<answer>", "</answer>", BOX_START, BOX_END, "####"])))
 _STYLE = re.compile(
-    r"\\(?:text(?:bf|it|rm|sf|tt|normal)?|math(?:bf|it|rm|sf)|mbox|bf|rm|q?quad)\b"
-    r"|\\[ ,;:!()\[\]]|\*\*|[{}$~`]|<\|\w+\|>"
+    r"\\(?:text)?color\{\w+\}|\\(?:text(?:bf|it|rm|sf|tt|normal|circled)?|math(?:bf|it|rm|sf)"
+    r"|[mf]box|boxed|bf|rm|q?quad|boldsymbol|underline|displaystyle|left|right)\b"
+    r"|\\[ ,;:!()\[\]]|\*\*|[{}$~`]|<\|\w+\|>|</\w+>"
 )
-_STATEMENT = (
-    rf"(?:^|(?<=[.!,;:\u3002{_OPEN}])) ?(?:[#>*-]{{1,6}} )?"
-    r"(?:(?:so|thus|therefore|hence|then|and|i think|i believe|we conclude|this means|that"
-    r"|the|my|our|only|correct|right|final|best|closest|most|likely|appropriate|accurate) ){0,8}"
-    r"(?:(?:所以|因此|故)?(?:正确|最终)? ?answer [是为]"
-    r"|(?:answer(?: choice| option)?|option|choice)(?: to (?:the|this) question)?(?: is\b| ?:))"
+_QUOTED = re.compile(r"(?<!\w)[*_'\"\u201c\[<]((?:Answer: )?\(?[A-J][.)]?)[*_'\"\u201d\]>](?!\w)")
+_REFERENCE = re.compile(
+    r"(?i:(?:the )?(?:correct |final )?(?:answer|option|choice)(?: is)?[ :]*)?"
+    r"(?:[( ]*([A-J])[ ).,:]*|\( ?([a-j]) ?\)[ .]*)"
 )
-"""Matches a clause such as "So the correct option is". Other words could deny or suppose it."""
-_MARK = re.compile(rf"(?im){_OPEN}|{_STATEMENT}")
-_WORD = r"(?!(?:sin|cos|tan|log|exp|sqrt)\b)[^\W\d_]{3}"
+
+_BEST = r"(?:correct|right|final|best|closest|likely|appropriate|accurate)"
+_STATEMENT = re.compile(
+    r"(?i)(?P<final>\bfinal answer(?: is\b| ?:|(?= ?\n))|\banswer ?:"
+    r"|\b(?:wait|actually|sorry)\W{1,3}(?:no\W{1,3})?it(?: is|'s| should be)\b)"
+    rf"|(?:\banswer(?: choice| option)?|(?:\b{_BEST}|\bthe|\bmy|^) ?(?:option|choice))"
+    r"(?: to (?:the|this) question)?"
+    r"(?: (?:is|(?:should|must|would|will) be)\b| ?:| [是为]|(?= ?\n))"
+    r"|故选"
+)
+_WORD = r"(?!(?:sin|cos|tan|log|exp|sqrt|abc)\b)(?:[^\W\d_]{4}|[A-Z]{3}|(?=\w{0,2}[aeiouy])\w{3})"
+"""Matches the start of a word, but not of a function or of a product such as `Mgh`."""
+_END = rf"[\n{_CLOSE}]|\Z"
 _LABEL = re.compile(
-    r"[\s:]*+(?:(?i:option|choice) )?(?:"
-    rf"(?:\( ?)?([A-J]) ?\)(?=[\s.,:;!{_CLOSE}]|{_WORD}|\Z)"
-    rf"|([A-J]) ?(?:[.:\u3002](?=[\s{_CLOSE}]|\Z)"
-    rf"|(?=[\n{_CLOSE}]|\Z|(?:[,\u2013\u2014-] | \(){_WORD}| (?:because|since)\b)))"
+    rf"[\s:{_OPEN}]*+(?:[-*>] )?(?:(?i:option|choice|letter)[ :]+)?(?:"
+    rf"(?:\( ?)?(?P<bracketed>[A-J]) ?\)(?![^\s\d.,:;!?{_CLOSE}])"
+    rf"|\( ?(?P<joined>[A-J]) ?\)(?={_WORD})"
+    rf"|(?P<dotted>[A-J]) ?(?:[.:](?=\s|[A-Z][a-z]|{_END})|\u3002)"
+    rf"|(?P<bare>[A-J])(?= ?(?:{_END}|[,;/?\u2013\u2014\u3001或和]|!(?!{_CLOSE})|- {_WORD})"
+    r"| \((?![-\d ]+,|\w ?[-+)])| (?:because|since|as|which|for|and|or|but|is)\b"
+    r"|(?<![AI]) (?:[A-Z][a-z]|\d))"
+    rf"|(?:\( ?)?(?P<small>[a-j])(?: ?\)(?!\S)|(?=[ ).]*(?:{_END})))"
+    r")"
 )
 """Matches `(B)`, `B)`, `B.` and `B:`, or a bare letter that cannot begin a sentence or formula."""
-_PRODUCT = r"(?![A-Z][a-z]{2}|[A-Z]{3})[A-Za-z]{3}(?![^\W\d_]| [^\W\d_]{2})"
-"""Matches three lone letters such as `mgh` or `nRT`, unless they are cased like `Yes` or `DNA`."""
-_CONTINUATION = re.compile(
-    rf"[\s.,:;({_CLOSE}]*+(?:(?i:or|and|nor|vs|versus|unless|if)\b|[或和])"
-    rf"| ?(?:[=^_/*&|<>\xd7]|\+ |- (?!{_WORD})|- {_PRODUCT}"
+_LEAD_IN = re.compile(
+    r"(?:\b(?i:is|be|it's|choose|select|pick|with|not|\w+ly|ist|est?|[是为])|\w:|\A ?\w ?=) "
+    r"|\b(?=(?i:option|choice) )|(?:\w\w|\d|%),? (?=\( ?[A-J] ?\))"
+)
+"""Matches what can lead to a label inside a sentence, as in "It is B" or "The kidney (B)"."""
+_SENTENCE_END = re.compile(rf"[.!?]\s|[\n{_CLOSE}\u3002]")
+
+_LETTER = r"(?:(?i:option|choice) )?(?:\( ?)?(?<![\w\\])(?P<letter>[A-J])(?![\w'-])"
+_ANY_LETTER = re.compile(r"(?<![\w\\])(?!I [a-z]|A [a-z]{3})[A-J](?![\w'])")
+_NO_OPTION = re.compile(r"(?i)[\s:]*(?:none|neither|either)\b")
+_FORMULA = re.compile(
+    rf" ?(?:[=^_/*&|<>\xd7]|\+ |- (?!{_WORD})"
     r"|\\(?:times|cdot|div|pm|cup|cap|lor|land|in|to|[lgn]eq?)\b)"
 )
-"""Matches what makes the label before it a part of a list, a condition or a formula."""
-_NUMERALS = re.compile(r"I[ )]*+[,;(\u2013\u2014-][ (]*+[IVX]++\b")
+_CONDITION = re.compile(
+    rf"[ ,({_CLOSE}]*+(?:(?:or|nor|vs|versus)\b|或)| ?(?:if|unless)\b| ?\?"
+    rf"| is\b(?! (?:the |most )*(?:{_BEST}|answer))"
+)
+_LIST = re.compile(
+    rf"(?:[\s.,;/&\u3001和{_OPEN}{_CLOSE}]|and\b)*+(?![AI] (?!or|and|are)[a-z]){_LETTER}"
+)
+_NEXT_LABEL = re.compile(rf" (?P<letter>[A-J])\.(?= ?(?:[A-J]\b|{_END}))")
+_NUMERALS = re.compile(r"I[ )]*+(?:[,;(\u2013\u2014-]|and|\.(?= [IVX]+\.))[ (]*+[IVX]++\b")
 """Matches a list or a range of Roman numerals, whose `I` is no option."""
-_SENTENCE_END = re.compile(rf"[.!?]\s|[\n{_CLOSE}]")
-_GUESS = r"maybe|perhaps|possibly|alternatively"
+_REASON = re.compile(r"\b(?:because|since|as|while|whereas|not|than|unlike)\b")
+_OTHER_OPTION = re.compile(
+    rf"(?<!\b[A-J] )(?<!\b[A-J], )\b(?i:or|but|{GUESS}|(?:also|might|could) be)"
+    rf"[ ,{_OPEN}]+{_LETTER}"
+    r"|(?<!\S)\((?P<bracketed>[A-Jb-h])\)(?= ?\w)|[,;/] ?(?P<listed>[A-Jb-h])[.)] "
+)
+_NAME = r"(?i:vitamin|hepatitis|type|class|group|phase|point|figure|century|and|or|to|of|than)"
 _DOUBT = re.compile(
-    rf"(?i)\b(?:{_GUESS}|wait[,.!]|actually,|sorry|not sure|unsure|my mistake|correction:"
-    r"|(?:could|might) (?:also )?be\b|(?:is|was|be|'s) (?:wrong|incorrect)"
-    r"|(?:is not|isn't) (?:correct|right|the answer|it)\b)|\?"
+    rf"(?i)(?:[,(]|\bor|\bbut) ?(?:{GUESS}|(?:it )?(?:could|might) (?:also )?be)\b"
+    r"|\A ?(?:\w+ ?){0,2}(?:(?<!\b[A-J] )\bis (?:wrong|incorrect)\b|\?)"
+)
+_RETRACTION = re.compile(
+    r"(?i)(?:\A|[.!\n])\W*(?:(?:wait|sorry|no)\W+(?:no\W+)?it(?: is|'s| should be)\b"
+    r"|(?:that|this) is (?:wrong|incorrect)\W*\Z"
+    rf"|(?:or|{GUESS}|it (?:could|might|may) also be)[ ,{_OPEN}]+(?-i:\(?[A-J]\b(?! [a-z])))"
 )
 _DOUBT_BEFORE = re.compile(
-    rf"(?i)\b(?:{_GUESS}|not|never|cannot|\w+n't|might|could|wrong|incorrect|eliminate\w*)\b"
-    r"|(?:\b(?:or|and)|(?-i:\b[A-J])[ )]{0,2}[,;/])[ ,]{0,3}\Z"
+    rf"(?i)(?:\b(?:{GUESS}|if|whether|suppose),?(?: (?:that|the|it|is|it's|{_BEST}))*"
+    r"|\b(?:wrong|incorrect|also be)|错误"
+    rf"|(?-i:\b[A-J])[ ){_CLOSE}]*(?:[,;/]|,? ?(?:or|and)))[ {_OPEN}]*\Z"
 )
-"""Matches words before a marker that deny its content, or that offer an alternative to it."""
-_NAMED_LETTER = re.compile(
-    r"(?:\d |\xb0 ?|\\circ |\b(?i:vitamin|hepatitis|type|class|group|phase|point|war) )"
-    r"[A-J]\b(?!\)|[.:] ?\w)"
-    r"|\b[A-J]-[a-z]{2}|(?<!\bor )\b[AI] (?!(?:or|and|is|too|also|as)\b)[a-z]|\bI,? (?:and )?I[IV]"
-    r"|(?<![\w\\])([A-J])(?![\w'])|(?<!\S)\(([a-j])\)|(?:[,;\n]|\bor) ?([a-j])[.)] "
+"""Matches words before a marker that suppose its content, or that offer an alternative to it."""
+_PREVIOUS_BOX = re.compile(
+    rf"{_OPEN}([^{_OPEN}{_CLOSE}]*){_CLOSE}(?:[\s,;/{_OPEN}]|\b(?:or|and)\b)*{_OPEN}\Z"
 )
-"""Captures a letter, unless it is a unit, a part of a name, an article, a pronoun or a numeral."""
+_NEGATIVE = re.compile(
+    rf"(?i)\b(?:{GUESS}|if|let|(?:can)?not|wrong|incorrect|could|might|eliminat\w+)\b|n't"
+)
+_INSTEAD = re.compile(r"(?i)[ ,.;]*(?:but(?: rather)?|it is|it's) ")
+
+
+@lru_cache(maxsize=1024)
+def read_option_reference(reference: str) -> str | None:
+    r"""Return the capital of a reference that is only an option, such as `B` or `\text{(B)}`."""
+    text = find_reference(reference)
+    match = _REFERENCE.fullmatch(_flatten(find_stated_value(text) or text).strip())
+    return (match[1] or match[2]).upper() if match else None
 
 
 def find_option(response: str) -> str | None:
-    """Return the letter that a response's last box, element or statement starts with.
-
-    Returns None if the response doubts that option, marks another one, or names another after it.
-    """
-    text = _flatten(response)
-    marks = list(_MARK.finditer(text))
-    if not marks:
-        return None
-    ends = [mark.start() for mark in marks[1:]] + [len(text)]
-    labels = [_LABEL.match(text, mark.end()) for mark in marks]
-    chosen = [(mark, label) for mark, label in zip(marks, labels, strict=True) if label]
-    if not chosen:
-        return None
-    mark, label = chosen[-1]
-    if _is_doubted(text, mark) or not _stands(text[label.end() :]):
-        return None
-    if _NUMERALS.match(text, max(label.start(1), label.start(2))):
-        return None
-    letters = {each[1] or each[2] for _, each in chosen} | _find_letters(text[label.end() :])
-    for each, end in zip(marks, ends, strict=True):
-        content = text[each.end() : end].lstrip()
-        letters |= _find_letters(_SENTENCE_END.split(content, maxsplit=1)[0])
-    return letters.pop() if len(letters) == 1 else None
+    """Return the letter that a response chooses, or None if it chooses none or several."""
+    marked = extract_marked_result(response)
+    is_marked = marked != response
+    text = _flatten(marked).strip()
+    outside = _flatten_tags(response[: response.rfind(marked)]) if is_marked else ""
+    for start, end in _find_marks(text, is_marked):
+        before = (outside + text[:start])[-LEAD_CHARS:]
+        content = text[end : end + CHOICE_CHARS]
+        if _NO_OPTION.match(content):
+            return None
+        if label := _LABEL.match(content) or _find_inner_label(content):
+            return _read_choice(before, label)
+    return _read_last_sentence(text)
 
 
-def _flatten(response: str) -> str:
-    """Return the text with one kind of marker, and without fonts and math delimiters."""
-    text = normalize_text(response.replace(_OPEN, " ").replace(_CLOSE, " "))
+def _flatten(text: str) -> str:
+    """Return the text with one kind of box, and without fonts, quotes and math delimiters."""
+    text = normalize_text(text.replace(_OPEN, " ").replace(_CLOSE, " "))
     parts = []
     position = 0
     for box in find_boxes(text):
         parts += [text[position : box.start], _OPEN, box.content, _CLOSE]
         position = box.end
-    text = "".join(parts) + text[position:]
-    for marker, replacement in _MARKERS.items():
-        text = text.replace(marker, replacement)
-    if text.count("####") == 1 and "####" in text.rpartition("\n")[2]:  # Others are headings.
-        text = text.replace("####", _OPEN)
-    return re.sub(r"[^\S\n]+", " ", _STYLE.sub(" ", text))
+    text = _STYLE.sub(" ", ("".join(parts) + text[position:]).replace("-$", "-"))
+    return re.sub(r"[^\S\n]+", " ", _QUOTED.sub(r"\1", text))
 
 
-def _is_doubted(text: str, mark: re.Match[str]) -> bool:
-    """Return whether the sentence that leads to `mark` questions it."""
-    sentence = _SENTENCE_END.split(text[: mark.start()].rstrip(f" {_OPEN}"))[-1]
-    last_clause = re.split(r", (?=\w+ \w)", sentence)[-1] if mark[0] == _OPEN else ""
-    return bool(re.search(rf"(?i)\b(?:{_GUESS})\b", sentence) or _DOUBT_BEFORE.search(last_clause))
+def _flatten_tags(before: str) -> str:
+    """Flatten the text that leads to an element, with earlier elements as boxes."""
+    boxed = _TAG.sub(lambda tag: "}" if tag[0] in ("</answer>", BOX_END) else "\\boxed{", before)
+    return _flatten(boxed[-LEAD_CHARS:]) + f" {_OPEN}"
 
 
-def _stands(rest: str) -> bool:
-    """Return whether the text after a label neither extends, doubts nor replaces it."""
-    if _CONTINUATION.match(rest) or _DOUBT.search(rest):
+def _find_marks(text: str, is_marked: bool) -> Iterator[tuple[int, int]]:
+    """Yield the span of each marker that can introduce the choice, in order of precedence."""
+    statements = list(_STATEMENT.finditer(text))
+    box = text.rfind(_OPEN)
+    finals = [each for each in statements if each["final"] and each.start() > box >= 0]
+    yield from (each.span() for each in reversed(finals[-MAX_STATEMENTS:]))
+    if box >= 0:
+        yield box + 1, box + 1
+    yield from (each.span() for each in reversed(statements[-MAX_STATEMENTS:]))
+    if is_marked or (box < 0 and "\n" not in text and _LABEL.match(text)):
+        yield 0, 0
+
+
+def _find_inner_label(content: str) -> re.Match[str] | None:
+    """Return the label that the first sentence leads to, if no other letter precedes it."""
+    start = len(content) - len(content.lstrip(" :\n"))
+    end = start + len(_SENTENCE_END.split(content[start:], maxsplit=1)[0])
+    for lead in _LEAD_IN.finditer(content, 0, end):
+        label = _LABEL.match(content, lead.end())
+        if label and not label["small"]:
+            words = content[: lead.end()]
+            return None if "\\" in words or _ANY_LETTER.search(words) else label
+    return None
+
+
+def _read_last_sentence(text: str) -> str | None:
+    """Read an ending without a marker, such as "So the graph is (B)."."""
+    sentence = _SENTENCE_END.split(text[-CHOICE_CHARS:])[-1]
+    label = _find_inner_label(sentence)
+    if label is None or sentence[label.end() :].strip(" .") or _NEGATIVE.search(sentence):
+        return None
+    return _get_letter(label)
+
+
+def _read_choice(before: str, label: re.Match[str]) -> str | None:
+    """Return the letter of a label that stands, or the B of "not A but B"."""
+    content = label.string
+    if denies(content[: label.start()]):
+        instead = _INSTEAD.match(content, label.end())
+        other = _LABEL.match(content, instead.end()) if instead else None
+        return _get_letter(other) if other and _stands(other) else None
+    return _get_letter(label) if _stands(label) and not _is_doubted(before, label) else None
+
+
+def _get_letter(label: re.Match[str]) -> str:
+    return label[label.lastindex or 0].upper()
+
+
+def _is_doubted(before: str, label: re.Match[str]) -> bool:
+    """Return whether the text before a marker, or between it and the label, questions the label."""
+    lead = label.string[: label.start()]
+    if denies_answer(before.rstrip(f" {_OPEN}")):
+        return True
+    if _DOUBT_BEFORE.search(before) or _DOUBT_BEFORE.search(lead):
+        return True
+    box = _PREVIOUS_BOX.search(before)
+    previous = box and _LABEL.match(box[1])
+    return bool(previous and _get_letter(previous) != _get_letter(label))
+
+
+def _stands(label: re.Match[str]) -> bool:
+    """Return whether the text after a label neither extends, doubts nor retracts it."""
+    letter = _get_letter(label)
+    rest = label.string[label.end() :]
+    if _NUMERALS.match(label.string, label.start(label.lastindex or 0)):
         return False
-    sentence, *later = _SENTENCE_END.split(rest, maxsplit=1)
-    # The option's own sentence may box its value.
-    return not any(map(_MARK.search, [sentence.replace(_OPEN, ""), *later]))
+    if not label["dotted"] and (_FORMULA.match(rest) or _CONDITION.match(rest)):
+        return False
+    text, *later = _SENTENCE_END.split(rest, maxsplit=2)
+    if _DOUBT.search(rest[: len(text) + 1]) or _RETRACTION.search("\n".join([text, *later[:1]])):
+        return False
+    if label[0].endswith(":") and re.search(r"[,;] [A-J]: ", text):
+        return False
+    return not _starts_list(label) and not _offers_another(letter, rest, len(text))
 
 
-def _find_letters(text: str) -> set[str]:
-    return {
-        match[match.lastindex].upper() for match in _NAMED_LETTER.finditer(text) if match.lastindex
-    }
+def _starts_list(label: re.Match[str]) -> bool:
+    """Return whether another letter follows a label, other than to be ruled out."""
+    # After `B.`, letters without a full stop are the option's text, as in "D. A and B".
+    listed = (_NEXT_LABEL if label["dotted"] else _LIST).match(label.string, label.end())
+    if listed is None or listed["letter"] == _get_letter(label):
+        return False
+    line = label.string[listed.end() :].partition("\n")[0]
+    if re.search(r"[.\n]", listed[0]):
+        return not re.search(r"\w", re.sub(r"\b(?:[A-J]|and|or)\b", "", line))
+    return not _NEGATIVE.search(_SENTENCE_END.split(line)[0])
+
+
+def _explains(text: str) -> bool:
+    """Return whether the text after another option's letter says why it is not the answer."""
+    sentence = _SENTENCE_END.split(text.lstrip(".): "), maxsplit=1)[0]
+    return bool(_NEGATIVE.search(sentence) or re.search(r"\b(?:is|are)\b(?! also)", sentence))
+
+
+def _offers_another(letter: str, rest: str, end: int) -> bool:
+    """Return whether the option's text, which is `rest[:end]`, leads on to another option."""
+    reason = _REASON.search(rest, 0, end)
+    # The text ends at the full stop of the next label.
+    text = rest[: reason.start() if reason else end + 2]
+    text = re.split(r"\ba\)", text)[0]  # The option has parts of its own.
+    others = {each[each.lastindex or 0].upper() for each in _OTHER_OPTION.finditer(text)}
+    following = chr(ord(letter) + 1)
+    inline = re.search(rf"(\w+) {following}(?:[.)] |\.\d)", text)
+    if others - {letter} or (inline and not re.fullmatch(_NAME, inline[1])):
+        return True
+    below = re.match(r"\.?\s*\n\s*\(?([A-J])[.)]", rest[end:])
+    return bool(below and below[1] != letter and not _explains(rest[end + below.end() :]))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from typing import Literal, NamedTuple
 
+from cluster.rewards.math.denials import GUESS, denies, denies_answer
 from cluster.rewards.math.markers import (
     Box,
     extract_marked_result,
@@ -17,6 +18,7 @@ from cluster.rewards.math.markers import (
     has_words,
     join_boxes,
 )
+from cluster.rewards.math.measures import UNIT_CHARS
 from cluster.rewards.math.notation import normalize, normalize_text
 from cluster.rewards.math.quantities import read_quantity
 from cluster.rewards.math.units import MAX_UNIT_WORDS
@@ -43,10 +45,9 @@ _PROSE = re.compile(
 """A word, as opposed to a variable, a function or a short unit."""
 _HAS_VALUE = re.compile(r"\d|\\[A-Za-z]|\A\(?[A-Z]\)?\Z")
 _DELIMITER = re.compile(r"(?<!\\)(?:\$|\\[()\[\]])|\\boxed")
-_OPTION = re.compile(r"\(?([A-J])\) +(\S.*)")
-_GUESS = "maybe|perhaps|possibly|alternatively"
+_AFTER_OPTION = re.compile(r"\(?[A-J]\) +(\S.*)")
 _ALTERNATIVE = re.compile(
-    rf"(?i)(?:or(?: (?:{_GUESS}|else))?|{_GUESS}|oder|ou?|или|或者?|または|또는)"
+    rf"(?i)(?:or(?: (?:{GUESS}|else))?|{GUESS}|oder|ou?|или|或者?|または|또는)"
 )
 _CORRECTION = re.compile(r"(?i)\b(?:wait|actually|correct\w*|sorry|rather|mistake|wrong|no)\b")
 _LAST_CORRECTION = re.compile(
@@ -69,9 +70,11 @@ _NEXT_STEPS = _CONCLUSIONS | _OUTCOMES | {"then", "now", "sum", "answer", "resul
 _RETRACTIONS = {"wait", "actually", "sorry", "mistake", "correction", "wrong"}
 _REASONS = {"because", "since", "as"}
 _PREPOSITIONS = {"in", "for", "per", "after", "every", "over", "during", "within", "across"}
+_ATTACHMENTS = _REASONS | _PREPOSITIONS | {"or", "and"}
+"""Words that attach a value to the one before it, so that it is no result of its own."""
 _OPERATIONS = {"plus", "minus", "times", "divided", "out", "results", "make", "but"}
 _COMPOUND_UNITS = {("day", "hour"), ("hour", "minute"), ("minute", "second"), ("year", "month")}
-_DOUBT = re.compile(rf"(?i)\b(?:or|{_GUESS}|also|might|could)\b")
+_DOUBT = re.compile(rf"(?i)\b(?:or|{GUESS}|also|might|could)\b")
 _STATED_VALUE = re.compile(
     r"(?:The|There|It)"
     r"(?: (?!(?:not?|if|when|and|or|but|that)\b)(?:[a-z]+|\$?[A-Za-z](?:\(\w\))?\$?)){0,12}"
@@ -87,10 +90,14 @@ class Candidate(NamedTuple):
     text: str
     kind: Literal["formula", "literal", "prose"] = "formula"
     """A formula is parsed whole, a literal is only compared as text, and prose is searched."""
+    following: str = ""
+    """The text after it, which can hold its unit."""
 
 
 Reading = list[Candidate]
 """One way to read a response. Each of its candidates must match the reference."""
+_NO_RESULT: list[Reading] = [[Candidate("", "literal")]]
+"""Equals no reference. Unlike an empty list, it keeps other readings from being tried."""
 
 
 class _Formula(NamedTuple):
@@ -98,6 +105,7 @@ class _Formula(NamedTuple):
 
     text: str
     words_before: list[str]
+    following: str = ""
 
 
 def find_reference(reference: str) -> str:
@@ -128,14 +136,20 @@ def find_readings(response: str) -> list[Reading]:
     anchor = _LAST_CORRECTION.search(text) or _find_anchor(text, last_box)
     # A stray brace closes a box early, so the text around one box is a literal too.
     literals = _read_literal(text) if text.count(_BOX) == len(boxes) <= 1 else []
+    if is_marked and denies_answer(response[: response.rfind(marked)]):
+        return []
+    if anchor and not boxes and denies_answer(text[: anchor.start()]):
+        return []
     if anchor and anchor.end() > last_box:
         literals += _read_literal(_SENTENCE_END.split(text[anchor.end() :].lstrip("* \n"))[0])
         if readings := _read_statement(text, anchor, has_box=bool(boxes)):
             return literals + readings
+    if boxes and denies_answer(text[: boxes[-1].start]):
+        return []
     if boxes:
         return _read_hedged_box(text, boxes[-1]) or _read_boxes(text, boxes) + literals
     if (is_marked or "\\" in text) and _is_bare_formula(text):
-        return _read_formula(text.removesuffix("."))
+        return _read_formula(_Formula(text.removesuffix("."), []))
     return literals + _read_end(text, is_marked)
 
 
@@ -146,15 +160,16 @@ def _read_literal(text: str) -> list[Reading]:
     return [[Candidate(text.strip("* \n"), "literal")]]
 
 
-def _read_formula(formula: str) -> list[Reading]:
+def _read_formula(formula: _Formula) -> list[Reading]:
     """Read a formula in a sentence as a whole, and a quantity also as its number."""
     # An exclamation mark may or may not be a factorial.
-    readings = [[Candidate(text)] for text in dict.fromkeys([formula, formula.rstrip("!")])]
-    if quantity := read_quantity(formula):
+    texts = dict.fromkeys([formula.text, formula.text.rstrip("!")])
+    readings = [[Candidate(text, following=formula.following)] for text in texts]
+    if quantity := read_quantity(formula.text):
+        number = quantity.number
+        unit = formula.text.rpartition("=")[2].partition(number)[2] + formula.following
         # The search knows decimal commas.
-        readings.append(
-            [Candidate(quantity.number, "prose" if "," in quantity.number else "formula")]
-        )
+        readings.append([Candidate(number, "prose" if "," in number else "formula", unit)])
     return readings
 
 
@@ -179,18 +194,33 @@ def _find_anchor(text: str, last_box: int) -> re.Match[str] | None:
 
 
 def _read_end(text: str, is_marked: bool = False) -> list[Reading]:
-    """Leave `text` to math-verify's search, unless its last sentence is a hedge."""
+    """Leave `text` to math-verify's search, unless its last sentence is a hedge or a denial."""
     formulas, words_after = _split(_SENTENCE_END.split(text.rstrip())[-1])
+    is_denied = denies if is_marked else denies_answer
+    denials = [is_denied(" ".join(each.words_before)) for each in formulas]
+    if any(denials) and ((affirmed := _read_affirmed(formulas)) or denials[-1]):
+        return affirmed
     hedge = _read_alternatives(formulas, words_after, len(formulas) - 1, is_marked)
     if hedge or not is_marked or not formulas or "\n" in text:
         return hedge or _search(text)
     if _is_compound(formulas, words_after):
         return [[Candidate(text)]]
     if len(formulas) > 1 and _leads_phrase(formulas, words_after):
-        return _read_formula(formulas[0].text)
+        return _read_formula(formulas[0])
     last = formulas[-1].text
     is_formula = _has_notation(last) and (len(formulas) == 1 or not read_quantity(last))
-    return _read_formula(last) if is_formula else _search(text)
+    return _read_formula(formulas[-1]) if is_formula else _search(text)
+
+
+def _read_affirmed(formulas: list[_Formula]) -> list[Reading]:
+    """Read the 13 of "not 12 but 13" or of "13, not 12", and nothing of "not 12 or 13"."""
+    affirmed = [
+        formula
+        for i, formula in enumerate(formulas)
+        if not denies(" ".join(formula.words_before))
+        and (i == 0 or not {*formula.words_before} & _ATTACHMENTS)
+    ]
+    return _read_formula(affirmed[-1]) if affirmed else []
 
 
 def _leads_phrase(formulas: list[_Formula], words_after: list[str]) -> bool:
@@ -233,6 +263,8 @@ def _read_statement(text: str, anchor: re.Match[str], has_box: bool) -> list[Rea
         return []  # a sentence about the boxed result
     end = match.start(1) + len(statement)
     later = text[end:] if _find_words(text[end:]) & _RETRACTIONS else _ASIDE.sub("", text[end:])
+    if formulas and denies(" ".join(formulas[0].words_before)):
+        return _read_affirmed(formulas) or _read_end(later) or _NO_RESULT
     is_direct = bool(formulas) and not formulas[0].words_before
     is_stated = is_direct or (bool(formulas) and formulas[0].words_before[-1] == "is")
     is_last = not _HAS_VALUE.search(later) or (is_stated and not _continues(formulas[-1], later))
@@ -252,10 +284,11 @@ def _read_statement(text: str, anchor: re.Match[str], has_box: bool) -> list[Rea
     else:
         is_short = is_direct and len(words_after) <= MAX_UNIT_WORDS
         is_result = is_formula or is_short or is_last
-    if option := (is_stated or is_last) and _OPTION.fullmatch(first.text):
-        return [[Candidate(part)] for part in option.groups()]
+    if option := (is_stated or is_last) and _AFTER_OPTION.fullmatch(first.text):
+        return [[Candidate(option[1], following=first.following)]]
     if is_result:
-        readings = _read_formula(first.text + "\\%" * (words_after[:1] == ["percent"]))
+        percent = "\\%" * (words_after[:1] == ["percent"])
+        readings = _read_formula(first._replace(text=first.text + percent))
         return (
             readings if is_formula or is_direct else [*readings, *_search(f"answer: {statement}")]
         )
@@ -284,7 +317,7 @@ def _read_conclusion(solution: str) -> list[Reading]:
     formulas, _ = _split(_SENTENCE_END.split(solution.rstrip())[-1])
     words = formulas[0].words_before if len(formulas) == 1 else []
     is_conclusion = words and words[0].lower() in _CONCLUSIONS and words[-1] in _LINKS
-    return _read_formula(formulas[0].text) if is_conclusion else []
+    return _read_formula(formulas[0]) if is_conclusion else []
 
 
 def _read_hedged_box(text: str, box: Box) -> list[Reading]:
@@ -300,8 +333,9 @@ def _read_hedged_box(text: str, box: Box) -> list[Reading]:
 
 def _read_boxes(text: str, boxes: list[Box]) -> list[Reading]:
     """Read the boxes of a final list together, and the last alone if it replaces the others."""
-    last = Candidate(boxes[-1].content)
-    together = Candidate(join_boxes(text, boxes))
+    following = text[boxes[-1].end :][:UNIT_CHARS]
+    last = Candidate(boxes[-1].content, following=following)
+    together = Candidate(join_boxes(text, boxes), following=following)
     if len(boxes) == 1 or boxes[-2].content == last.text == together.text:
         return [[last]]
     between = text[boxes[-2].end : boxes[-1].start]
@@ -334,7 +368,8 @@ def _split(statement: str) -> tuple[list[_Formula], list[str]]:
     for word in (*(m for m in _PROSE.finditer(statement) if depths[m.start()] <= 0), None):
         part = _strip(statement[start : word.start() if word else None])
         if _HAS_VALUE.search(part):
-            formulas.append(_Formula(part, words))
+            end = statement.index(part, start) + len(part)
+            formulas.append(_Formula(part, words, statement[end : end + UNIT_CHARS]))
             words = []
         if word:
             words.append(word[0])

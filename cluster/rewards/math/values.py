@@ -9,14 +9,20 @@ from __future__ import annotations
 import logging
 import math
 import re
-from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 import sympy
-from math_verify import ExprExtractionConfig, LatexExtractionConfig, parse, verify
+from math_verify import verify
 
+from cluster.rewards.math.measures import read_unit, units_differ
 from cluster.rewards.math.notation import normalize, to_plain_text
+from cluster.rewards.math.parsing import (
+    find_any_value,
+    find_expression,
+    is_within_bounds,
+    parse_latex,
+)
 from cluster.rewards.math.units import SEPARATOR, split_unit
 
 # math-verify reports its own timeouts as "not equal". They are disabled, which it warns about, so
@@ -31,11 +37,6 @@ DECIMAL_TOLERANCE = 1e-3
 EXACT_TOLERANCE = 1e-25
 """The same if both are exact."""
 
-_LATEX = LatexExtractionConfig(boxed_match_priority=-1)
-# math-verify's removal of units also removes variables and second quantities.
-_WHOLE_LATEX = replace(
-    _LATEX, normalization_config=replace(_LATEX.normalization_config, units=False)
-)
 _RATIONAL = re.compile(r"(-?)(?:(\d{1,100})|\\frac ?\{(\d{1,100})\}\{(\d{1,100})\})")
 _TIME = re.compile(r"([01]?\d|2[0-4])(?=.)((?::[0-5]\d){0,2})(?:([ap])\.?m)?")
 _SCALE = re.compile(
@@ -63,12 +64,16 @@ class Result(NamedTuple):
     unit: str = ""
     product: Any = None
     """The value with the unit as a factor, if that is a percent sign or could be a variable."""
+    following: str = ""
+    """The text after the result, which can hold its unit or the rest of that."""
 
 
 @lru_cache(maxsize=1024)
 def evaluate(normalized: str) -> Result:
     """Parse all of a normalized result."""
     text = to_plain_text(normalized)
+    if not is_within_bounds(normalized):
+        return Result(text)
     # The parser would read the angle as radians. The degree becomes a symbol and not a number,
     # because many questions ask for the value of such an expression, and a copy must not match.
     normalized = _DEGREES_IN_ARGUMENT.sub(r"\1(\2 o_{0})", normalized)
@@ -79,21 +84,21 @@ def evaluate(normalized: str) -> Result:
         normalized = f"{formula}\\%"
     is_factor = unit.startswith("\\%") or (unit[:1].isalpha() and "\\" not in unit)
     product = _parse_formula(normalized) if is_factor else None
-    return Result(text, _parse_formula(formula), to_plain_text(unit), product)
+    return Result(text, _parse_formula(formula), unit, product)
 
 
 def search(prose: str) -> Result:
     """Return the result that math-verify's search finds in text that marks none."""
-    value, found = _parse(prose, [_WHOLE_LATEX, ExprExtractionConfig()])
+    value, found, following = find_expression(prose)
     if value is not None and value.has(sympy.UnevaluatedExpr):  # a percentage
         found = found if "%" in found else f"{found}%"
     elif value is not None and not re.search(r"[^\d\s.+\-*/^()]", found):
-        return Result(found, value)
+        return Result(found, value, following=following)
     result = evaluate(normalize(found))
     if value is None and result.value is None:  # The result may precede a name: `$\triangle ABC$`.
-        value, _ = _parse(prose, [_LATEX, ExprExtractionConfig()], "any_match")
-        return result._replace(value=value)
-    return result
+        value, _, following = find_any_value(prose)
+        result = result._replace(value=value)
+    return result._replace(following=following)
 
 
 def is_time(result: Result) -> bool:
@@ -103,6 +108,8 @@ def is_time(result: Result) -> bool:
 
 def is_equal(expected: Result, actual: Result) -> bool:
     """Return whether two results have the same text, time of day or value."""
+    if expected.unit and units_differ(_read_unit(expected), _read_unit(actual)):
+        return False
     if expected.text == actual.text:
         return True
     if (left := _read_time(expected.text)) and (right := _read_time(actual.text)):
@@ -114,7 +121,7 @@ def is_equal(expected: Result, actual: Result) -> bool:
         )
     if {*expected.text} & {*"<>"} and _swaps_connective(expected.text, actual.text):
         return False
-    units = {expected.unit, actual.unit}
+    units = {to_plain_text(expected.unit), to_plain_text(actual.unit)}
     if len({scale[0] for unit in units if (scale := _SCALE.search(unit))}) > 1:
         return False
     # Longer units have many spellings, but two bases or two letters differ.
@@ -127,6 +134,10 @@ def is_equal(expected: Result, actual: Result) -> bool:
     if expected.product is None and actual.product is None:
         return False
     return _has_value(*(r.value if r.product is None else r.product for r in (expected, actual)))
+
+
+def _read_unit(result: Result) -> str:
+    return read_unit(result.unit + result.following)
 
 
 def _swaps_connective(first: str, second: str) -> bool:
@@ -181,21 +192,7 @@ def _parse_latex(formula: str) -> Any:
         return None
     # The parser takes the letter for the start of e-notation.
     formula = re.sub(r"(?<![A-Za-z])[Ee]_", r"\\text{E}_", formula)
-    return _parse(f"$${formula}$$", [_WHOLE_LATEX])[0]
-
-
-def _parse(text: str, targets: list[Any], mode: Any = "first_match") -> tuple[Any, str]:
-    """Return the value that math-verify finds, or None, and the text of its first match."""
-    try:
-        found = parse(
-            text, targets, extraction_mode=mode, parsing_timeout=None, raise_on_error=True
-        )
-    except MemoryError:
-        raise
-    except Exception:
-        return None, ""
-    value = next((one for one in found if isinstance(one, sympy.Basic | sympy.MatrixBase)), None)
-    return value, next((one for one in found if isinstance(one, str)), "")
+    return parse_latex(formula)
 
 
 def _has_value(expected: Any, actual: Any) -> bool:
