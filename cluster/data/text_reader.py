@@ -182,12 +182,13 @@ class TextReader:
             return variant.complete(variant.rest)
         if own and marker and _has_only_own(own, text) and (not is_policys or own.claims(text)):
             return Reading(own.close_text(text))
+        # The response may be the cause. If every text fails, the circuit breaker opens.
         if is_policys:
-            raise _build_policy_error(text)
+            raise _build_policy_error(text).blame_sample()
         if marker:
-            raise _build_unknown_error(marker)
+            raise _build_unknown_error(marker).blame_sample()
         if own and (stop := _find_foreign_stop(own, text)):
-            raise _build_stop_error(stop)
+            raise _build_stop_error(stop).blame_sample()
         return Reading(text)
 
     def _parse_variant(self, text: str, has_response: bool = False) -> _Prompt | None:
@@ -282,12 +283,11 @@ def _build_unknown_error(marker: str | None) -> InvalidInput:
 
 
 def _build_stop_error(stop: str) -> InvalidInput:
-    """The sample is blamed, because a policy can spell the token at the end of any text."""
     return InvalidInput(
         f"the text ends with another model's stop token {stop}, but no known chat template wrote "
         f"it; {SET_POLICY}, send messages, or set `engine.retemplate: never` to score every text "
         "as it was sent"
-    ).blame_sample()
+    )
 
 
 def _build_policy_error(text: str) -> InvalidInput:
