@@ -213,4 +213,4 @@ def test_online_dpo_sends_the_image_of_its_column():
     prompt = [{"role": "user", "content": [{"type": "image"}, {"type": "text", "text": "Hi"}]}]
     trl.reward_func(score)([prompt], [[answer("Red.")]], image=[b"pixels"])
     [([question], _)] = sent
-    assert question["images"] == [b"pixels"]
+    assert question["images"] == [{"type": "image", "image": b"pixels"}]
