@@ -8,12 +8,14 @@ import io
 import json
 import os
 import shutil
+import stat
 import sys
 import tempfile
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
@@ -73,18 +75,35 @@ def atomic_writer(path: Path | None) -> Iterator[TextIO]:
 
 
 @contextmanager
-def atomic_file(path: Path) -> Iterator[IO[bytes]]:
-    """Open a binary file that replaces `path` only if the block ends without an error."""
+def atomic_file(path: Path, mode: int = 0o666) -> Iterator[IO[bytes]]:
+    """Open a binary file that replaces `path` only if the block ends without an error.
+
+    A replaced file keeps its mode and group. A new one gets `mode`, less the umask.
+    """
     path = path.resolve()
     temp = path.with_name(f".{uuid.uuid4().hex}.tmp")  # extending `path.name` could exceed NAME_MAX
+    replaced = path.stat() if path.is_file() else None
     try:
-        with temp.open("xb") as raw:
+        with open(temp, "xb", opener=partial(os.open, mode=0o600 if replaced else mode)) as raw:
+            if replaced:
+                copy_permissions(replaced, temp)
             yield raw
             raw.flush()
             os.fsync(raw.fileno())
         temp.replace(path)
     finally:
         temp.unlink(missing_ok=True)
+
+
+def copy_permissions(replaced: os.stat_result, path: Path) -> None:
+    """Give `path` the mode and group of the file that it will replace."""
+    mode = stat.S_IMODE(replaced.st_mode)
+    try:
+        os.chown(path, -1, replaced.st_gid)
+    except OSError:  # The user is not in that group, and the new group must gain no access.
+        mode = mode & ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+    with suppress(OSError):  # Some mounts, such as those of object stores, have no modes.
+        path.chmod(mode)
 
 
 def to_json_line(value: Mapping[str, Any]) -> str:
