@@ -69,7 +69,7 @@ def by_swift(kind, answers, **settings):
 
 
 def by_nemo_rl(answers, prompt=PROMPT, **settings):
-    logs = [[*prompt, said(answer) | {"token_ids": torch.ones(2)}] for answer in answers]
+    logs = [[*prompt, said(answer)] for answer in answers]
     return nemo_rl.RewardModel(settings).step(logs, [{"answer": "4"}] * len(answers))
 
 
@@ -227,8 +227,9 @@ def test_a_sample_of_openrlhf_gets_the_reward_of_its_chat_wherever_it_was_cut(re
         for stop in (end, "", "<|end_of_text|>"):
             assert scored(f"{start}It is{stop}", prompt) == wanted
     assert scored(f"{prompt}It is<|end|><|end|>{end}", prompt) != wanted, "the policy wrote these"
-    for no_sample in ("Hi", f"<|begin_of_text|>{LLAMA[0].format('user')}Hi<|eot_id|>"):
-        assert scored(no_sample, "") == float32(reward(no_sample))
+    assert scored("Hi", "") == float32(reward("Hi"))
+    with pytest.raises(InvalidInput, match="no assistant turn"):
+        scored(f"<|begin_of_text|>{LLAMA[0].format('user')}Hi<|eot_id|>", "")
 
 
 @pytest.mark.parametrize("hook", ["swift", "swift async"])
