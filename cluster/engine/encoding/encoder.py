@@ -139,6 +139,7 @@ class ChatEncoder:
         answer_only: bool = False,
         padding: TrainedPadding | None = None,
         system: str = "",
+        has_adapters: bool = False,
     ) -> None:
         """Inspect the tokenizer and its chat template.
 
@@ -160,6 +161,7 @@ class ChatEncoder:
             answer_only: Whether to remove the reasoning, as in the `engine.answer_only` setting.
             padding: The pad token of an adapter's training, which takes precedence over `pad_id`.
             system: The system message that training gave to chats without one.
+            has_adapters: Whether adapters share the model, each with a pad token of its own.
 
         Raises:
             ModelRefused: Chats cannot be encoded with this tokenizer.
@@ -219,7 +221,7 @@ class ChatEncoder:
         self._special_ids = [i for i, t in tokenizer.added_tokens_decoder.items() if t.special]
         test_ids = self._encode_test_chats()
         self.closing_ids = _find_closing_ids(*test_ids)
-        self._id_padding = IdPadding(tokenizer, self._pad_id, int(test_ids[0][0]))
+        self._id_padding = IdPadding(tokenizer, self._pad_id, int(test_ids[0][0]), has_adapters)
         self.chat_end = ChatEnd(
             tuple(self.closing_ids), tokenizer.pad_token_id, tokenizer.eos_token_id
         )
@@ -317,6 +319,7 @@ class ChatEncoder:
             config.answer_only,
             resolve_trained_padding(config),
             input_format.system,
+            bool(config.adapters),
         )
         if processor is not None:
             encoder._add_images(processor)

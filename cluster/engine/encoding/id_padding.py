@@ -1,6 +1,6 @@
 """Padding in a caller's token ids, which come without an attention mask.
 
-Ids are never scored with a run of padding: it is removed if its token is known, or else refused.
+Padding is removed if its token is known. Any other run that looks like padding is refused.
 """
 
 from __future__ import annotations
@@ -22,9 +22,13 @@ class IdPadding:
         tokenizer: The model's tokenizer.
         pad_id: The model's pad token.
         first_id: The token with which the model's chats begin, which is no padding there.
+        has_adapters: Whether a final run may be an adapter's padding, which its replica removes.
     """
 
-    def __init__(self, tokenizer: Any, pad_id: int | None, first_id: int) -> None:
+    def __init__(
+        self, tokenizer: Any, pad_id: int | None, first_id: int, has_adapters: bool = False
+    ) -> None:
+        self._has_adapters = has_adapters
         pads = {pad_id, tokenizer.pad_token_id, tokenizer.eos_token_id}
         self._leading_pads = pads - {tokenizer.bos_token_id, first_id}
         special = (i for i, token in tokenizer.added_tokens_decoder.items() if token.special)
@@ -42,7 +46,7 @@ class IdPadding:
             return None  # Load tests repeat one id, and padding would surround other ids.
         if self._is_run(ids[:MIN_RUN]):
             return InvalidInput(f"the token ids begin with a run of id {ids[0]}, {_REMEDY}")
-        if self._is_run(ids[-MIN_RUN:]):
+        if not self._has_adapters and self._is_run(ids[-MIN_RUN:]):
             # A policy can write such a run.
             message = f"the token ids end with a run of id {ids[-1]}, {_REMEDY}"
             return InvalidInput(message).blame_sample()
