@@ -8,6 +8,7 @@ AsyncGRPOTrainer and OnlineDPOTrainer pass none, so the named policy's stands in
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -49,11 +50,13 @@ def build_chats(
     if columns.get("image") is not None:
         prompts = [_add_image(*pair) for pair in zip(prompts, columns["image"], strict=True)]
     rows = zip(prompts, completions, ids if has_ids else [None] * len(prompts), strict=True)
-    chats: list[Any] = []
+    chats = []
     for prompt, completion, own_ids in rows:
-        chat = reader and catch_invalid(_read, reader, prompt, completion, own_ids)
-        is_read = chat is not None and not isinstance(chat, InvalidInput)
-        chats.append(chat if is_read else build_conversation(prompt, completion))
+        chat = None
+        if reader:
+            with suppress(InvalidInput):  # The service reports what is wrong with the sample.
+                chat = _read(reader, prompt, completion, own_ids)
+        chats.append(build_conversation(prompt, completion) if chat is None else chat)
     return chats
 
 
@@ -80,7 +83,7 @@ def _make_reader(score: Any, columns: Mapping[str, Any], has_ids: bool) -> TurnR
     trainer: Any = getattr(columns.get("log_metric"), "__self__", None)
     if getattr(trainer, "processing_class", None) is None:
         policy = find_policy_tokens(_get_policy_name(score), has_ids)
-        return policy and TurnReader(policy, variables, _PASS_THE_VARIABLES)
+        return TurnReader(policy, variables, _PASS_THE_VARIABLES) if policy else None
     if trainer not in _policies:
         _policies[trainer] = _load_policy(trainer)
     if variables is None:
