@@ -136,11 +136,12 @@ def test_rows_of_an_adapter_that_was_read_at_another_token_are_rescored(
     folder = save_eos_adapter(tmp_path / "adapter", smallest_checkpoint)
     shared = EngineConfig(model=str(smallest_checkpoint), adapters={"a": str(folder)})
     config = shared if adapter else EngineConfig(model=str(folder))
-    config = replace(config, pad_token="config")  # The trainer's files outrank it later.
+    config = replace(config, pad_token="config")  # as earlier releases read it
     write_lines(SOURCE, ROWS[:50])
     with pytest.raises(KeyboardInterrupt):
         annotate_file(str(SOURCE), OUT, config, adapter=adapter, part_rows=30, on_row=interrupt)
 
+    make_legacy("out.parts")
     add_sign_of_trl(folder)
     report = annotate_file(str(SOURCE), OUT, config, adapter=adapter)
     annotate_file(str(SOURCE), Path("whole"), config, adapter=adapter)
