@@ -14,8 +14,6 @@ from support.runs import Watched
 from cluster.cli import main
 from cluster.offline.report import content
 
-HISTORY = ".reward-cluster-history"
-
 
 async def train(job, steps, **options):
     for step in steps:
@@ -79,7 +77,7 @@ def test_without_a_history_the_curves_come_from_the_samples(job, is_missing):
         return [step["rewards"]["reward"]["mean"] for step in data["runs"][0]["steps"]]
 
     _, whole = report(job.folder)
-    history = job.folder / HISTORY
+    [history] = job.folder.glob(".reward-cluster-history-*")
     history.write_bytes(history.read_bytes()[:200])
     if is_missing:
         history.unlink()

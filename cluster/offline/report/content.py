@@ -13,9 +13,9 @@ from cluster.offline.report.page import to_script_text
 from cluster.offline.report.samples import Row, StepFile, choose_files, pick_examples, read_rows
 from cluster.serving.runs.curves import summarize_jobs
 from cluster.serving.runs.history import Entry
+from cluster.serving.runs.history_files import read_all_jobs
 from cluster.serving.runs.job import Job
 from cluster.serving.runs.recording import RECORDING_ID
-from cluster.serving.runs.store import FILE_NAME, decode
 from cluster.serving.runs.summary import RunSummary
 
 MAX_SAMPLE_BYTES = 5_000_000
@@ -41,9 +41,9 @@ class Report:
 def read_report(folder: Path) -> Report:
     """Read a folder without changing it. Raises InvalidInput if nothing in it can be read."""
     report = Report(folder.resolve().name)
-    jobs = _read_history(folder, report.problems)
-    known = {entry.recording for job in jobs for run in job.list_runs() for entry in run.entries}
-    known |= {run.recording for job in jobs for run in job.list_runs()}
+    jobs = read_all_jobs(folder, report.problems.append)
+    jobs.sort(key=lambda job: job.ended_at, reverse=True)
+    known = {recording for job in jobs for recording in job.list_recordings()}
     estimated = EstimatedJobs()
     shown: list[StepFile] = []
     n_bytes = 0
@@ -67,19 +67,6 @@ def read_report(folder: Path) -> Report:
         raise InvalidInput(_explain_emptiness(folder, report.problems))
     _add_curves(report, jobs + others, shown)
     return report
-
-
-def _read_history(folder: Path, problems: list[str]) -> list[Job]:
-    try:
-        saved = decode((folder / FILE_NAME).read_bytes())
-    except FileNotFoundError:
-        return []
-    except OSError as error:
-        problems.append(f"Cannot read {FILE_NAME}: {error.strerror}.")
-        return []
-    if saved.is_damaged:
-        problems.append(f"{FILE_NAME} is damaged, or from a later release, so jobs may be missing.")
-    return sorted(saved.jobs, key=lambda job: job.ended_at, reverse=True)
 
 
 def _add_curves(report: Report, jobs: Sequence[Job], shown: Sequence[StepFile]) -> None:

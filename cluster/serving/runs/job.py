@@ -6,6 +6,7 @@ a wrong guess about a restart can be taken back, and every sample is in exactly 
 A later step in a new attempt continues the run. An earlier step in a new attempt is a restart, but
 if the old attempt then goes on, both are processes of one trainer and are added up. An earlier step
 in the same attempt is a late sample, unless most of three earlier steps are repeated in order.
+A caller that states no attempt and was interrupted need only repeat the steps up to its last one.
 """
 
 from __future__ import annotations
@@ -13,12 +14,14 @@ from __future__ import annotations
 import math
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from cluster.serving.runs.history import Entry, Run, find_entry, insert_entry
 from cluster.types import Phase
+
+JobKey = tuple[str, str, str]
 
 DOCTOR_JOB = "reward-cluster doctor"
 """The name under which `doctor` sends its test chat, which gets no history."""
@@ -37,6 +40,8 @@ class Launch:
         attempts: The attempts whose calls belong to it.
         first_step: The step at which its training began.
         is_tentative: Whether its steps may yet prove to be late samples of the launch before.
+        copy_id: Names the saved copy. A process that continues another's launch takes a new id.
+        n_reports: How many reports it holds that were added under each `copy_id`.
     """
 
     started_at: float
@@ -45,6 +50,18 @@ class Launch:
     runs: dict[Phase, Run] = field(default_factory=dict)
     first_step: int | None = None
     is_tentative: bool = False
+    copy_id: str = ""
+    n_reports: dict[str, int] = field(default_factory=dict)
+
+    def includes(self, other: Launch) -> bool:
+        """Return whether this launch holds every report of `other`, as a later copy does."""
+        return all(self.n_reports.get(copy_id, 0) >= n for copy_id, n in other.n_reports.items())
+
+    def copy_closed(self) -> Launch:
+        """Return a copy without open steps, which later reports do not change."""
+        runs = {phase: run.copy_closed() for phase, run in self.runs.items()}
+        n_reports = dict(self.n_reports)
+        return replace(self, attempts=list(self.attempts), runs=runs, n_reports=n_reports)
 
     def get_entries(self, phase: Phase) -> list[Entry]:
         """Return the entries of one phase, in the order of their steps."""
@@ -81,7 +98,7 @@ class Job:
     knows_phase: bool = False
 
     @property
-    def key(self) -> tuple[str, str, str]:
+    def key(self) -> JobKey:
         """The identity of the job."""
         return self.name, self.attempt, self.unit
 
@@ -93,6 +110,12 @@ class Job:
     def list_runs(self) -> list[Run]:
         """Return both phases of every launch."""
         return [run for launch in self.launches for run in launch.runs.values()]
+
+    def list_recordings(self) -> set[str]:
+        """Return the ids under which its samples are recorded."""
+        runs = self.list_runs()
+        earlier = {entry.recording for run in runs for entry in run.entries}
+        return earlier | {run.recording for run in runs}
 
     def list_entries(self, phase: Phase) -> list[Entry]:
         """Return the job's current curve."""
@@ -112,12 +135,27 @@ class Job:
 
     def copy_closed(self) -> Job:
         """Return a copy without open steps, which later reports do not change."""
-        launches = [
-            replace(
-                launch,
-                attempts=list(launch.attempts),
-                runs={phase: run.copy_closed() for phase, run in launch.runs.items()},
-            )
-            for launch in self.launches
-        ]
-        return replace(self, launches=launches)
+        return replace(self, launches=[launch.copy_closed() for launch in self.launches])
+
+
+def combine_copies(copies: Iterable[Job]) -> list[Job]:
+    """Return each job once, with the fullest copy of each launch. Of equal ones, the first counts.
+
+    If two services have continued one launch, neither copy includes the other, and both stay.
+    """
+    jobs: dict[JobKey, Job] = {}
+    for copy in copies:
+        job = jobs.setdefault(copy.key, Job(*copy.key))
+        job.knows_phase |= copy.knows_phase
+        for launch in copy.launches:
+            if not any(known.includes(launch) for known in job.launches):
+                job.launches = [known for known in job.launches if not launch.includes(known)]
+                job.launches.append(launch)
+    for job in jobs.values():
+        job.launches.sort(key=lambda launch: launch.started_at)
+        job.launches[0].is_tentative = False  # The file of the one before may be lost.
+        taken: set[str] = set()
+        for launch in reversed(job.launches):  # An attempt's calls belong to its latest launch.
+            launch.attempts = [each for each in launch.attempts if each not in taken]
+            taken.update(launch.attempts)
+    return list(jobs.values())

@@ -9,13 +9,13 @@ import asyncio
 import math
 import time
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 
 from cluster.config import RecordingConfig
 from cluster.serving.runs.curves import summarize_jobs
 from cluster.serving.runs.history import Entry, OpenStep, Run
-from cluster.serving.runs.job import DOCTOR_JOB, Job
+from cluster.serving.runs.job import DOCTOR_JOB, Job, JobKey
 from cluster.serving.runs.measure import StepReport
 from cluster.serving.runs.persistence import SAVE_INTERVAL_S, Persistence, Store
 from cluster.serving.runs.recording import Recording
@@ -43,9 +43,11 @@ class RunMonitor:
         self._has_reports = False
         self._reported_at = -math.inf
         self.has_scored = False
-        self._unchecked: set[tuple[str, str, str]] = set()
+        self._unchecked: set[JobKey] = set()
         self._warnings: dict[tuple[str, str], str] = {}
         self._load = CachedCall(self._load_jobs, 0.0)
+        self._has_loaded = False
+        self._lock = asyncio.Lock()
 
     @property
     def is_recording(self) -> bool:
@@ -68,11 +70,9 @@ class RunMonitor:
         steps = [step for step in steps if step.job != DOCTOR_JOB]
         if steps:
             await self._take_over()
-        for step in steps:
-            job = self._tracker.add(step.shift(now - sent_at), now)
-            self._saved.mark_changed(job)
-            self._unchecked.add(job.key)
-            self.has_scored |= step.n_samples > step.n_failed
+        async with self._lock:  # Reports keep their order while a job is looked up.
+            for step in steps:
+                await self._add_step(step.shift(now - sent_at), now)
         self._unchecked.intersection_update(self._tracker.jobs)
         self.poll()
 
@@ -88,29 +88,32 @@ class RunMonitor:
     def poll(self) -> None:
         """Record the steps that are due, and save the histories. Call this every second."""
         now = time.time()
-        for run in self._list_runs():
-            self._write(run, run.close_quiet(now))
+        for job, run in self._list_runs():
+            self._write(job, run, run.close_quiet(now))
             for step in run.open_steps.values():
                 is_old = step.number < run.entries[-1].last
                 is_quiet = now - step.reported_at >= WRITE_AFTER_S
                 since = step.unwritten_since
                 if since is not None and (is_old or is_quiet or now - since >= MAX_UNWRITTEN_S):
-                    self._write(run, [step])
+                    self._write(job, run, [step])
         self._saved.poll()
 
     def flush(self) -> None:
         """Save the histories and record the open steps, blocking until both are done."""
         self._saved.flush()
         if self._recording and self._has_reports:
-            for run in self._list_runs():
-                self._write(run, run.close())
+            for job, run in self._list_runs():
+                self._write(job, run, run.close())
             self._recording.flush()
 
     async def refresh(self) -> None:
         """Load the saved histories, unless this batcher receives the reports."""
         if not self._has_reports:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._load.get(), 1.0)
+                async with asyncio.timeout(1.0):
+                    await self._load.get()
+                    if self._recording:
+                        await self._recording.wait()
 
     async def report(self) -> RunsReport:
         """Return the histories, with the most recently active job first."""
@@ -129,29 +132,50 @@ class RunMonitor:
             numbers = recorded.get(entry.recording, [])
             return bisect_left(numbers, entry.first) < bisect_left(numbers, entry.last + 1)
 
-        status = self._recording.get_status() if self._recording else None
+        latest = jobs[0].list_recordings() if jobs else set()
+        status = self._recording.get_status(latest) if self._recording else None
         runs = tuple(summarize_jobs(jobs, "train", has_samples))
         evaluations = tuple(summarize_jobs(jobs, "eval", has_samples))
         return RunsReport(runs, status, not self._has_reports, evaluations)
 
-    def _list_runs(self) -> list[Run]:
-        return [run for job in self.jobs for run in job.list_runs()]
+    async def _add_step(self, step: StepReport, now: float) -> None:
+        saved = await self._saved.look_up(self._tracker.find_key(step, now))
+        job, launch = self._tracker.add(step, now, saved or ())
+        self._saved.mark_changed(job, launch)
+        self._unchecked.add(job.key)
+        self.has_scored |= step.n_samples > step.n_failed
+        if saved is not None:
+            self._scan(changed=job.list_recordings())
 
-    def _write(self, run: Run, steps: Sequence[OpenStep]) -> None:
+    def _list_runs(self) -> list[tuple[Job, Run]]:
+        return [(job, run) for job in self.jobs for run in job.list_runs()]
+
+    def _write(self, job: Job, run: Run, steps: Sequence[OpenStep]) -> None:
         for step in steps:
             if self._recording and step.unwritten_since is not None:
                 step.unwritten_since = None
-                self._recording.write(run, step)
+                self._recording.write(run, step, job.list_recordings())
+
+    def _scan(self, changed: Collection[str] = ()) -> None:
+        if self._recording:
+            recordings = {each for job in self.jobs for each in job.list_recordings()}
+            self._recording.scan(recordings, changed)
 
     async def _take_over(self) -> None:
         """Prepare for a report. After a pause, another batcher may have had the ones between."""
+        if self._reported_at == -math.inf:
+            self._has_loaded = False  # The service before this one may have run until now.
         if time.time() - self._reported_at > SAVE_INTERVAL_S:
             await self._load.get()
-        if self._recording and not self._has_reports:
-            self._recording.scan()
         self._has_reports = True
         self._reported_at = time.time()
 
     async def _load_jobs(self) -> None:
-        if await self._saved.load():
-            self._has_reports = False
+        async with self._lock:
+            if not self._has_loaded:
+                await self._saved.load_folder()
+                self._has_loaded = True
+                self._scan()
+            if await self._saved.load_store():
+                self._has_reports = False
+                self._scan()

@@ -15,7 +15,7 @@ import pickle
 import re
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -34,6 +34,8 @@ MIB = 2**20
 BLOCK_BYTES = 4096
 MAX_STEP_BYTES = 16 * MIB
 MAX_PENDING_BYTES = 64 * MIB
+PRIVATE_FOLDER = 0o700
+PRIVATE_FILE = 0o600
 RECORDING_ID = re.compile(r"\d{8}-\d{6}-[A-Za-z0-9_-]{1,40}-[0-9a-f]{8}")
 STEP_FILE = re.compile(r"(?:step|burst)-(\d+)-[0-9a-f]{8}\.jsonl")
 
@@ -60,7 +62,7 @@ def make_recording_id(job: str, phase: Phase, now: float) -> str:
 
 
 class Recording:
-    """Writes steps, and deletes evenly spaced earlier ones to stay within the size limit."""
+    """Writes steps, and deletes evenly spaced earlier ones of a job that is at the size limit."""
 
     def __init__(self, config: RecordingConfig) -> None:
         assert config.folder is not None
@@ -71,14 +73,16 @@ class Recording:
         self._files: dict[str, dict[str, _File]] = {}
         self._pending_bytes = 0
         self._error = ""
-        self.scan()
 
-    def scan(self) -> None:
-        """Start to list the folder anew, because another batcher may have changed it."""
-        self._thread.submit(self._scan)
+    def scan(self, recordings: Collection[str], changed: Collection[str]) -> None:
+        """Start to keep track of only these recordings. Those in `changed` are listed anew."""
+        self._thread.submit(self._scan, recordings, changed)
 
-    def write(self, run: Run, step: OpenStep) -> None:
-        """Start to write or rewrite the file of a step. This neither blocks nor raises."""
+    def write(self, run: Run, step: OpenStep, of_job: Collection[str]) -> None:
+        """Start to write or rewrite the file of a step. This neither blocks nor raises.
+
+        `of_job` has the recordings of its job, which share the size limit.
+        """
         held = step.groups.groups
         recording = step.recording
         number = step.number
@@ -100,7 +104,9 @@ class Recording:
         def write_file() -> None:
             try:
                 limit = min(MAX_STEP_BYTES, self._max_bytes // 4)
-                self._store(recording, name, number, _serialize(head, groups, limit))
+                if content := _serialize(head, groups, limit):
+                    self._make_room({recording, *of_job}, len(content))
+                    self._store(recording, name, number, content)
                 self._error = ""
             except OSError as error:
                 self._set_error(f"{error.strerror or error}; make room, or choose another folder")
@@ -128,6 +134,10 @@ class Recording:
         """Block until the steps that were started have been written."""
         self._thread.submit(lambda: None).result()
 
+    async def wait(self) -> None:
+        """Wait for the scans and writes that were started."""
+        await asyncio.wrap_future(self._thread.submit(lambda: None))
+
     def list_steps(self) -> dict[str, list[int]]:
         """Return the sorted numbers of the recorded steps, by recording id."""
         with self._lock:
@@ -136,10 +146,10 @@ class Recording:
                 for recording, files in self._files.items()
             }
 
-    def get_status(self) -> RecordingStatus:
-        """Return the size of the recording, and the reason if the last step is missing."""
+    def get_status(self, of_job: Collection[str]) -> RecordingStatus:
+        """Return the size of a job's recordings, and the reason if the last step is missing."""
         with self._lock:
-            mib = sum(self._measure().values()) / MIB
+            mib = sum(self._measure(of_job).values()) / MIB
         return RecordingStatus(str(self._folder), mib, self._max_bytes / MIB, self._error)
 
     def _set_error(self, cause: str) -> None:
@@ -148,32 +158,39 @@ class Recording:
             logger.warning("%s", error)
         self._error = error
 
-    def _scan(self) -> None:
-        files: dict[str, dict[str, _File]] = {}
-        for path in self._folder.glob("*/*.jsonl"):
-            match = STEP_FILE.fullmatch(path.name)
-            if match and RECORDING_ID.fullmatch(path.parent.name) and _is_original(path):
-                with suppress(OSError):
-                    file = _File(int(match[1]), _round_up(path.stat().st_size))
-                    files.setdefault(path.parent.name, {})[path.name] = file
+    def _scan(self, recordings: Collection[str], changed: Collection[str]) -> None:
+        known = {each: files for each, files in self._files.items() if each not in changed}
+        found = {each: known.get(each) or self._list_files(each) for each in recordings}
         with self._lock:
-            self._files = files
+            self._files = {each: files for each, files in found.items() if files}
 
-    def _measure(self) -> dict[str, int]:
+    def _list_files(self, recording: str) -> dict[str, _File]:
+        files: dict[str, _File] = {}
+        if not RECORDING_ID.fullmatch(recording):
+            return files
+        for path in (self._folder / recording).glob("*.jsonl"):
+            if (match := STEP_FILE.fullmatch(path.name)) and _is_original(path):
+                with suppress(OSError):
+                    files[path.name] = _File(int(match[1]), _round_up(path.stat().st_size))
+        return files
+
+    def _measure(self, recordings: Collection[str]) -> dict[str, int]:
         return {
             recording: BLOCK_BYTES + sum(file.n_bytes for file in files.values())
             for recording, files in self._files.items()
+            if recording in recordings
         }
 
-    def _store(self, recording: str, name: str, number: int, content: bytes) -> None:
-        if not content:
-            return
-        sizes = self._measure()
-        while sum(sizes.values()) + BLOCK_BYTES + _round_up(len(content)) > self._max_bytes:
+    def _make_room(self, recordings: Collection[str], n_bytes: int) -> None:
+        sizes = self._measure(recordings)
+        while sum(sizes.values()) + BLOCK_BYTES + _round_up(n_bytes) > self._max_bytes:
             self._delete_one(max(sizes, key=sizes.__getitem__))
-            sizes = self._measure()
-        (self._folder / recording).mkdir(parents=True, exist_ok=True)
-        with atomic_file(self._folder / recording / name) as file:
+            sizes = self._measure(recordings)
+
+    def _store(self, recording: str, name: str, number: int, content: bytes) -> None:
+        self._folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
+        (self._folder / recording).mkdir(PRIVATE_FOLDER, exist_ok=True)
+        with atomic_file(self._folder / recording / name, mode=PRIVATE_FILE) as file:
             file.write(content)
         with self._lock:
             self._files.setdefault(recording, {})[name] = _File(number, _round_up(len(content)))

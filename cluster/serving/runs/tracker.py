@@ -7,14 +7,15 @@ reads no clock. Every sample counts once, under its own step.
 from __future__ import annotations
 
 import math
-from collections import deque
+import os
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
 from cluster.serving.autoscaling.bursts import QUIET_S, begins_burst
 from cluster.serving.runs.history import OpenStep, Run, find_entry
-from cluster.serving.runs.job import Job, Launch
+from cluster.serving.runs.job import Job, JobKey, Launch, combine_copies
 from cluster.serving.runs.measure import StepReport
 from cluster.serving.runs.recording import make_recording_id
 from cluster.types import Phase
@@ -46,11 +47,12 @@ class JobTracker:
         sample_ids: The ids of the latest samples, oldest first.
     """
 
-    def __init__(self, on_close: Callable[[Run, Sequence[OpenStep]], None]) -> None:
-        self.jobs: dict[tuple[str, str, str], Job] = {}
+    def __init__(self, on_close: Callable[[Job, Run, Sequence[OpenStep]], None]) -> None:
+        self.jobs: dict[JobKey, Job] = {}
         self.sample_ids: deque[int] = deque()
         self._seen: set[int] = set()
         self._on_close = on_close
+        self._id = os.urandom(6).hex()
 
     def claim(self, sample_ids: Iterable[int]) -> set[int]:
         """Note that these samples are about to be reported, and return those that already were."""
@@ -62,11 +64,16 @@ class JobTracker:
             self._seen.remove(self.sample_ids.popleft())
         return repeated
 
-    def add(self, report: StepReport, now: float) -> Job:
-        """Add a report whose times are on the clock of `now`, and return its job."""
-        unit = "burst" if report.step is None else "step"
-        key = self._find_key(report, unit, now)
-        job = self.jobs.pop(key, None) or Job(*key, [Launch(report.started_at)])
+    def add(self, report: StepReport, now: float, saved: Sequence[Job] = ()) -> tuple[Job, Launch]:
+        """Add a report whose times are on the clock of `now`, and return its job and launch.
+
+        `saved` has copies of the report's job, which may have been dropped from memory.
+        """
+        key = self.find_key(report, now)
+        job = self.jobs.pop(key, None)
+        if copies := [copy for copy in saved if copy.key == key]:
+            [job] = combine_copies([job, *copies] if job else copies)
+        job = job or Job(*key, [Launch(report.started_at)])
         self.jobs[key] = job
         job.knows_phase |= report.phase is not None
         phase: Phase = report.phase or "train"
@@ -80,7 +87,7 @@ class JobTracker:
         if phase not in launch.runs:
             shared = job.launches[-2].runs.get(phase) if launch.is_tentative else None
             recording = shared.recording if shared else make_recording_id(job.name, phase, now)
-            launch.runs[phase] = Run(job.name, unit, recording, phase=phase)
+            launch.runs[phase] = Run(job.name, job.unit, recording, phase=phase)
         # Reports of different processes arrive in any order.
         if phase == "train" and (
             launch.first_step is None or report.started_at < launch.started_at
@@ -88,33 +95,31 @@ class JobTracker:
             launch.first_step = number
         launch.started_at = min(launch.started_at, report.started_at)
         launch.ended_at = max(launch.ended_at, report.busy[-1][1])
-        self._on_close(launch.runs[phase], launch.runs[phase].add(number, report, now))
+        if not self._is_own(launch):
+            launch.copy_id = self._id + os.urandom(4).hex()
+        launch.n_reports[launch.copy_id] = launch.n_reports.get(launch.copy_id, 0) + 1
+        self._on_close(job, launch.runs[phase], launch.runs[phase].add(number, report, now))
         if launch.is_tentative:
-            _confirm_restart(job, now)
-        while _has_too_many_launches(job):
-            self._forget_first_restart(job)
+            _confirm_restart(job, self._count_steps_to_repeat(*job.launches[-2:]), now)
+        self._limit_launches(job)
         self._drop_old_jobs()
-        return job
+        return job, launch
 
     def restore(self, jobs: Iterable[Job]) -> list[Job]:
         """Take over and return the saved jobs with results that are unknown here."""
-        newer = []
-        for saved in jobs:
-            known = self.jobs.get(saved.key)
-            if known is None or saved.ended_at > known.ended_at:
-                newer.append(saved)
-            elif saved.ended_at < known.launches[0].started_at:  # A slow disk answered late.
-                for launch in saved.launches:
-                    launch.attempts = []
-                known.launches[:0] = saved.launches
-                newer.append(known)
+        known = {launch for job in self.jobs.values() for launch in job.launches}
+        combined = combine_copies([*self.jobs.values(), *jobs])
+        newer = [job for job in combined if not known.issuperset(job.launches)]
+        for job in newer:
+            self._limit_launches(job)
         merged = self.jobs | {job.key: job for job in newer}
         self.jobs = dict(sorted(merged.items(), key=lambda item: item[1].ended_at))
         self._drop_old_jobs()
         return newer
 
-    def _find_key(self, report: StepReport, unit: str, now: float) -> tuple[str, str, str]:
-        """Unnamed callers share one job once so many are active that they would displace others."""
+    def find_key(self, report: StepReport, now: float) -> JobKey:
+        """Return a report's job. Unnamed callers share one once they would displace others."""
+        unit = "burst" if report.step is None else "step"
         own = (report.job, report.attempt, unit)
         shared = (report.job, "", unit)
         if report.is_named or own in self.jobs:
@@ -137,6 +142,7 @@ class JobTracker:
         newest = launch.get_newest("train")
         if later and later[0].is_tentative:
             has_paused = later[0].started_at - launch.ended_at >= IDLE_S
+            has_paused |= self._is_left_without_attempt(launch)
             if step < newest or (step == newest and has_paused):
                 return later[0]
             self._join_next(job, i)
@@ -148,13 +154,33 @@ class JobTracker:
                 launch.attempts.remove(report.attempt)  # Multi-node launches may repeat an id.
                 return self._add_attempt(job, report, step, phase)
         elif (
-            step < newest
+            (step < newest or (step == newest and self._may_repeat_last(launch, report)))
             and report.started_at > launch.started_at
             and _may_start_over(launch.runs.get(phase), step)
         ):
             launches.append(Launch(report.started_at, is_tentative=True))
             return launches[-1]
         return launch
+
+    def _is_own(self, launch: Launch) -> bool:
+        return launch.copy_id.startswith(self._id)
+
+    def _is_left_without_attempt(self, launch: Launch) -> bool:
+        """Return whether a launch states no attempt, and last called an earlier service."""
+        return launch.attempts == [""] and not self._is_own(launch)
+
+    def _may_repeat_last(self, launch: Launch, report: StepReport) -> bool:
+        """The rest of a step also follows a restart of the service, but without a long pause."""
+        has_paused = report.started_at - launch.ended_at >= IDLE_S
+        return has_paused and report.phase != "eval" and self._is_left_without_attempt(launch)
+
+    def _count_steps_to_repeat(self, before: Launch, launch: Launch) -> int:
+        """Return how many repeated steps show that a tentative launch is a restart."""
+        has_paused = before.attempts == [""] and launch.started_at - before.ended_at >= IDLE_S
+        if launch.first_step is None or not (has_paused or self._is_left_without_attempt(before)):
+            return N_REPEATED_STEPS
+        n_lost = before.get_newest("train") - launch.first_step + 1
+        return min(max(n_lost, 1), N_REPEATED_STEPS)
 
     def _add_attempt(self, job: Job, report: StepReport, step: int, phase: Phase) -> Launch:
         """Return the launch of a new attempt: a new one if it goes back after the last ended."""
@@ -176,19 +202,28 @@ class JobTracker:
         later = job.launches.pop(i + 1)
         launch.attempts = [*launch.attempts, *later.attempts][-MAX_ATTEMPTS:]
         launch.ended_at = max(launch.ended_at, later.ended_at)
+        launch.n_reports = dict(Counter(launch.n_reports) | Counter(later.n_reports))
         if launch.first_step is None:
             launch.first_step = later.first_step
         for phase, run in later.runs.items():
-            self._on_close(run, run.close())
+            self._on_close(job, run, run.close())
             if launch.runs.setdefault(phase, run) is not run:
                 launch.runs[phase].insert(*run.entries)
 
-    def _forget_first_restart(self, job: Job) -> None:
-        first, second = job.launches[:2]
-        for phase, run in first.runs.items():
-            self._on_close(run, run.close())
-            run.entries = [entry for entry in run.entries if not second.replaces(entry, phase)]
-        self._join_next(job, 0)
+    def _limit_launches(self, job: Job) -> None:
+        """Merge the first launches, without the steps that were replaced.
+
+        The result is a copy that gets no reports. So it is never saved over the whole launches.
+        """
+        while _has_too_many_launches(job):
+            for run in job.launches[0].runs.values():
+                self._on_close(job, run, run.close())
+            first = job.launches[0] = job.launches[0].copy_closed()
+            second = job.launches[1]
+            for phase, run in first.runs.items():
+                run.entries = [entry for entry in run.entries if not second.replaces(entry, phase)]
+            self._join_next(job, 0)
+            first.attempts = []
 
     def _drop_old_jobs(self) -> None:
         while len(self.jobs) > MAX_JOBS:
@@ -198,7 +233,7 @@ class JobTracker:
             crowd = unnamed if len(unnamed) > MAX_JOBS // 2 else list(self.jobs)
             job = self.jobs.pop((short if len(short) > MAX_SHORT_JOBS else crowd)[0])
             for run in job.list_runs():
-                self._on_close(run, run.close())
+                self._on_close(job, run, run.close())
 
 
 def _is_command(job: Job, now: float) -> bool:
@@ -241,10 +276,10 @@ def _may_start_over(run: Run | None, step: int) -> bool:
     return run is not None and (step not in run.open_steps or step <= run.entries[0].first)
 
 
-def _confirm_restart(job: Job, now: float) -> None:
-    """Make the tentative launch a real one if it has repeated most of several steps, in order."""
+def _confirm_restart(job: Job, n_steps: int, now: float) -> None:
+    """Make the tentative launch a real one if it has repeated most of `n_steps` steps, in order."""
     before, launch = job.launches[-2:]
-    if len(launch.get_entries("train")) < N_REPEATED_STEPS:
+    if len(launch.get_entries("train")) < n_steps:
         return
     # A new run from the first step may have a smaller batch.
     is_new = (
@@ -258,7 +293,7 @@ def _confirm_restart(job: Job, now: float) -> None:
         and (is_new or 2 * entry.n_samples >= old.n_samples / old.n_steps)
     ]
     in_order = all(a.started_at <= b.started_at for a, b in pairwise(repeated))
-    if len(repeated) >= N_REPEATED_STEPS and in_order:
+    if len(repeated) >= n_steps and in_order:
         launch.is_tentative = False
         launch.first_step = repeated[0].first
         launch.attempts = before.attempts

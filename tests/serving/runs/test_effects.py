@@ -101,7 +101,7 @@ async def test_a_history_with_a_later_releases_keys_opens_whole(monkeypatch, tmp
     await send(job, make_plan(quality=QUALITY), 0, [[1, 0]], quality=[[1, 2]])
     await job.stop()
     expected = read_report(tmp_path)
-    file = tmp_path / ".reward-cluster-history"
+    [file] = tmp_path.glob(".reward-cluster-history-*")
     lines = []
     for line in file.read_bytes().splitlines():
         text = re.sub(rb'"(launches|runs|entries|moments|names)":', rb'"new":"x",\g<0>', line[9:])

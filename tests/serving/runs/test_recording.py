@@ -142,9 +142,10 @@ async def test_the_folder_stays_within_its_size_and_spans_the_run(job):
 
 
 async def test_the_size_limit_deletes_only_what_a_service_wrote(job, monkeypatch, tmp_path):
+    launch = {"step": 0, "job_name": "run", "after_s": 60}
     for name in ("copied", "linked", "released"):
-        await job.call([("Q", "é" * 100_000)], [score(0.0)], step=0, job_name=name)
-    await job.settle()
+        await job.call([("Q", "é" * 100_000)], [score(0.0)], attempt=name, **launch)
+    await job.stop()
     copied, linked, released = sorted(job.folder.glob("*/*.jsonl"))
     released.write_text(released.read_text().replace(f', "file": "{released.name}"', ""))
     linked.parent.symlink_to(linked.parent.rename(tmp_path / "archive"))
@@ -152,10 +153,38 @@ async def test_the_size_limit_deletes_only_what_a_service_wrote(job, monkeypatch
     shutil.copy(copied, copied.with_name("step-0000000-20261227.jsonl"))
     users = {*job.folder.glob("*/*.jsonl"), linked} - {copied, released}
     successor = Watched(monkeypatch, job.folder, max_mib=1)
+    successor.now = job.now
     for i in range(20):
-        await successor.call([("Q", "x" * 100_000)], [score(0.0)], step=0, job_name=f"{i}")
+        await successor.call([("Q", "x" * 100_000)], [score(0.0)], attempt=f"{i}", **launch)
     await successor.settle()
     assert [path.exists() for path in (copied, released, *users)] == [False] * 2 + [True] * 3
+
+
+@pytest.mark.parametrize("names", [("first", "second"), ("", "")])
+async def test_the_size_limit_deletes_nothing_of_another_job(job, names):
+    async def train(**options):
+        for step in range(12):
+            await job.call([("Q", "x" * 200_000)], [score(0.0)], step=step, **options)
+        await job.stop()
+        return set(job.folder.glob("*/*.jsonl"))
+
+    of_first = await train(job_name=names[0], attempt="a")
+    of_both = await train(job_name=names[1], attempt="b")
+    assert of_first < of_both
+    assert len(of_both) == 2 * len(of_first) == 10
+    assert 0.9 < (await job.settle()).recording.mib <= 1
+
+
+@pytest.mark.parametrize("exists", [False, True])
+async def test_only_the_owner_can_read_what_is_created(job, exists):
+    if exists:
+        job.folder.mkdir()
+        job.folder.chmod(0o755)
+    await job.call([("Q", "A")], [score(0.0)], step=0, sample_ids=[1])
+    await job.stop()
+    modes = sorted(path.stat().st_mode & 0o777 for path in job.folder.rglob("*"))
+    assert modes == [0o600, 0o600, 0o600, 0o700]
+    assert job.folder.stat().st_mode & 0o777 == (0o755 if exists else 0o700)
 
 
 async def test_a_full_disk_is_reported_and_recording_resumes(job, monkeypatch):

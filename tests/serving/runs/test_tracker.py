@@ -13,11 +13,12 @@ from support.runs import Store, Watched, score
 
 from cluster.config import RecordingConfig
 from cluster.errors import Overloaded
-from cluster.serving.runs import tracker
+from cluster.offline.report.content import read_report
+from cluster.serving.runs import history_files, tracker
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.messages import StatsReport
 from cluster.serving.runs.moments import LENGTH, Moments
-from cluster.serving.runs.store import FILE_NAME
+from cluster.serving.runs.store import encode_line
 from cluster.serving.runs.views import list_recent_steps
 from cluster.serving.telemetry.metrics import ServingMetrics
 
@@ -240,6 +241,9 @@ async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, see
     current = [run for run in report.runs if run.job in steps]
     assert {(run.job, s.first): s.n_samples for run in current for s in run.steps} == +curve
 
+    in_memory = await curves(job)
+    assert await report_curves(job) == in_memory
+
 
 async def test_the_history_and_its_samples_outlast_ray(job, monkeypatch):
     await send(job, [1, 2], 0.1)
@@ -252,31 +256,133 @@ async def test_the_history_and_its_samples_outlast_ray(job, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("damage", "left"),
+    "damage",
     [
-        (lambda content: content[: content.index(b"\n") + 50], ["a"]),
-        (lambda content: content.replace(b'"n_samples":4', b'"n_samples":5', 1), ["b"]),
-        (lambda content: b"\0\xff" * 100, []),
-        (lambda content: b"", []),
+        lambda content: content[:50],
+        lambda content: content.replace(b'"n_samples":4', b'"n_samples":5', 1),
+        lambda content: b"\0\xff" * 100,
+        lambda content: b"",
     ],
 )
-async def test_a_damaged_history_costs_a_warning(job, monkeypatch, damage, left):
+async def test_a_damaged_history_costs_a_warning(job, monkeypatch, damage):
     warnings = []
-    monkeypatch.setattr("cluster.serving.runs.store.logger.warning", lambda *a: warnings.append(a))
-    for name in "ab":
-        await send(job, [1], job_name=name)
+    monkeypatch.setattr(history_files.logger, "warning", lambda *a: warnings.append(a))
+    await send(job, [1], job_name="damaged")
+    await job.stop()
+    [file] = job.folder.glob(".reward-cluster-history-*")
+    await send(job, [1], job_name="intact")
 
-    file = job.folder / FILE_NAME
     job = await restart(job, monkeypatch)
     damaged = damage(file.read_bytes())
     file.write_bytes(damaged)
 
-    await send(job, [1, 2], after_s=60)
-    assert [run.job for run in (await job.settle()).runs] == ["run", *left]
+    await send(job, [1, 2], job_name="damaged", after_s=60)
+    assert [run.job for run in (await job.settle()).runs] == ["damaged", "intact"]
 
     await job.stop()
-    assert [warning[1] for warning in warnings] == [file]
-    assert file.with_name(f"{FILE_NAME}.damaged").read_bytes() == damaged
+    [warning] = warnings
+    assert file.name in warning[2]
+    assert file.read_bytes() == damaged
+
+
+async def report_curves(job):
+    """Stop the service, and return the curves that `report` finds in its folder."""
+    await job.stop()
+    report = read_report(job.folder)
+    assert report.problems == []
+    runs = report.runs
+    return [{s.first: (s.n_samples, s.rewards["reward"].mean) for s in r.steps} for r in runs]
+
+
+async def test_the_folder_keeps_the_jobs_that_memory_drops(job, monkeypatch):
+    for i in range(20):
+        await send(job, [1, 2, 3], i, job_name=f"sweep {i}")
+    job = await restart(job, monkeypatch)
+    await send(job, [4], job_name="sweep 0")
+
+    assert len(await curves(job)) == tracker.MAX_JOBS
+    assert (await curves(job))[0] == flat([1, 2, 3, 4])
+    others = [flat([1, 2, 3], 4, i) for i in range(19, 0, -1)]
+    assert await report_curves(job) == [flat([1, 2, 3, 4]), *others]
+
+
+async def test_more_jobs_than_fit_in_memory_take_turns(job):
+    for step, i in itertools.product([1, 2, 3], range(20)):
+        await send(job, [step], job_name=f"sweep {i}")
+    assert await report_curves(job) == [flat([1, 2, 3])] * 20
+    assert len(list(job.folder.glob(".reward-cluster-history-*"))) == 20
+
+
+@pytest.mark.parametrize("restarts_service", [False, True])
+async def test_the_folder_keeps_every_launch(job, monkeypatch, restarts_service):
+    for i in range(8):
+        await send(job, [1, 2], i, attempt=f"{i}", after_s=60)
+        if restarts_service:
+            job = await restart(job, monkeypatch)
+    assert len(await curves(job)) == tracker.MAX_LAUNCHES
+    assert await report_curves(job) == [flat([1, 2], 4, i) for i in reversed(range(8))]
+
+
+async def test_two_services_share_a_folder(job, monkeypatch):
+    other = Watched(monkeypatch, job.folder)
+    for step, (reward, service) in itertools.product([1, 2, 3], enumerate([job, other])):
+        service.use_clock(monkeypatch)
+        await send(service, [step], reward, job_name=f"job {reward}", after_s=60 + reward)
+        await service.stop()
+    assert await report_curves(job) == [flat([1, 2, 3], 4, 1), flat([1, 2, 3])]
+
+
+async def test_two_services_that_continue_one_launch_keep_their_own_steps(job, monkeypatch):
+    await send(job, [1])
+    other = await restart(job, monkeypatch)
+    await send(other, [2], 1.0)
+    job.use_clock(monkeypatch)
+    await send(job, [2], 2.0)
+    await other.stop()
+    found = await report_curves(job)
+    assert sorted(curve[2] for curve in found) == [(4, 1), (4, 2)]
+
+
+@pytest.mark.parametrize(
+    ("first", "pause_s", "restarts_service"),
+    [(5, 600, True), (5, 0, True), (5, 600, False), (6, 600, True)],
+)
+async def test_a_trainer_that_states_no_attempt_resumes(
+    job, monkeypatch, first, pause_s, restarts_service
+):
+    await send(job, range(1, 7))
+    if restarts_service:
+        job = await restart(job, monkeypatch)
+    job.now += pause_s
+    await job.settle()
+    await send(job, range(first, 9), 1.0)
+
+    expected = [flat(range(1, first)) | flat(range(first, 9), 4, 1), flat(range(first, 7))]
+    assert await curves(job) == expected
+    assert await report_curves(job) == expected
+
+
+@pytest.mark.parametrize(("steps", "n"), [([6], 4), ([5, 6], 1)])
+async def test_a_trainer_that_outlasts_its_service_completes_its_steps(job, monkeypatch, steps, n):
+    await send(job, range(1, 7))
+    job = await restart(job, monkeypatch)
+    await send(job, steps, n=n)
+    await send(job, [7])
+    assert await report_curves(job) == [flat(range(1, 8)) | flat(steps, 4 + n)]
+
+
+async def test_an_earlier_releases_file_is_continued_and_left_unchanged(job, monkeypatch):
+    await send(job, [1, 2])
+    [saved] = [each.copy_closed() for each in job.monitor.jobs]
+    saved.launches[0].n_reports = {}
+    file = job.folder / "released" / ".reward-cluster-history"
+    file.parent.mkdir()
+    file.write_bytes(encode_line(saved))
+
+    upgraded = Watched(monkeypatch, file.parent)
+    await send(upgraded, [3], after_s=60)
+    assert await report_curves(upgraded) == [flat([1, 2, 3])]
+    assert file.read_bytes() == encode_line(saved)
 
 
 async def test_earlier_releases_report_and_read_statistics():
