@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import MISSING, Field, asdict, fields, is_dataclass
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ from cluster.data.files.input_files import InputDigest
 from cluster.data.files.jsonl import atomic_writer
 from cluster.engine.checkpoint.revisions import LOCAL_REVISION_PREFIX
 from cluster.errors import ConfigError
-from cluster.types import OWN_PAD_TAG
+from cluster.types import OWN_PAD_TAG, SCORING_VERSION
 
 NAME = "made_from.json"
 """The file name of the manifest, which keeps a run from resuming with different inputs."""
@@ -85,18 +85,16 @@ def claim(
         manifest = _drop_credentials(read_manifest(folder))
         other = [*_find_differences(manifest, made_from)]
         if not manifest.get(_HAS_ADAPTER_REVISIONS):
-            remaining = dict(_find_differences(manifest, _strip_adapter_revisions(made_from)))
+            remaining = dict(_find_differences(manifest, _edit_texts(made_from, _strip_adapter)))
+            other = [(key, how) for key, how in other if key in remaining]
+        if manifest.get("scoring_version", 1) < SCORING_VERSION:
+            remaining = dict(_find_differences(manifest, _edit_texts(made_from, _strip_own_pad)))
             other = [(key, how) for key, how in other if key in remaining]
         if settings is not None:
             other += _find_differences(manifest, settings)
         changed = [
             how for key, how in other if not any(f"{key}.".startswith(f"{f}.") for f in free)
         ]
-        if changed and _has_reread_component(manifest, made_from):
-            raise ConfigError(
-                f"{folder} holds a run that read an adapter at another token than the one at "
-                f"which it was trained, so this command cannot continue it; {instead}"
-            )
         if changed:
             raise ConfigError(
                 f"{folder} holds a run with another {', '.join(changed)}, so this command cannot "
@@ -140,19 +138,27 @@ def _drop_credentials(manifest: dict[str, Any]) -> dict[str, Any]:
     return manifest
 
 
-def _strip_adapter_revisions(value: Any) -> Any:
-    """Remove the suffix `+adapter-HASH` from every local model revision nested in `value`.
+def _edit_texts(value: Any, edit: Callable[[str], str]) -> Any:
+    """Apply `edit` to every string nested in `value`."""
+    if isinstance(value, dict):
+        return {key: _edit_texts(child, edit) for key, child in value.items()}
+    if isinstance(value, list):
+        return [_edit_texts(child, edit) for child in value]
+    return edit(value) if isinstance(value, str) else value
+
+
+def _strip_adapter(text: str) -> str:
+    """Remove the suffix `+adapter-HASH` from a local model revision.
 
     The suffix identifies an adapter that is stored in a full model's folder. Earlier releases did
     not record it, so it must be ignored in comparisons with their manifests.
     """
-    if isinstance(value, dict):
-        return {key: _strip_adapter_revisions(child) for key, child in value.items()}
-    if isinstance(value, list):
-        return [_strip_adapter_revisions(child) for child in value]
-    if isinstance(value, str) and LOCAL_REVISION_PREFIX in value:
-        return re.sub(r"\+adapter-\w+", "", value)
-    return value
+    return re.sub(r"\+adapter-\w+", "", text) if LOCAL_REVISION_PREFIX in text else text
+
+
+def _strip_own_pad(text: str) -> str:
+    """Remove the tag that an adapter's revision can gain along with a new scoring version."""
+    return text.replace(OWN_PAD_TAG, "")
 
 
 def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
@@ -168,25 +174,6 @@ def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
         old == new
         or (is_commit(new) and not is_commit(old) and not old.startswith(LOCAL_REVISION_PREFIX))
         for old, new in zip(old_parts, new_parts, strict=True)
-    )
-
-
-def _is_reread(key: str, stored: Any, now: Any) -> bool:
-    """Return whether the run's adapter is the same, but is now read at its own pad token.
-
-    The run sees that as a new scoring version. A component has no version, so it must not change.
-    """
-    if not key.endswith(".revision") or key.startswith("component_models."):
-        return False
-    return bool(stored == str(now).replace(OWN_PAD_TAG, ""))
-
-
-def _has_reread_component(stored: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-    before = stored.get("component_models", {})
-    return any(
-        before[name]["revision"] == model["revision"].replace(OWN_PAD_TAG, "")
-        for name, model in now.get("component_models", {}).items()
-        if name in before and OWN_PAD_TAG in model["revision"]
     )
 
 
@@ -245,7 +232,7 @@ def _find_differences(
     else:
         before = _round_trip_json(stored)
         after = _round_trip_json(now)
-        if before == after or _was_unresolved(key, before, after) or _is_reread(key, before, after):
+        if before == after or _was_unresolved(key, before, after):
             return
         digests = re.fullmatch("[0-9a-f]{16}", str(before)) is not None
         how = (

@@ -25,7 +25,7 @@ from cluster.engine.parity import verify
 from cluster.errors import ConfigError, InvalidInput, ModelRefused
 from cluster.offline.manifest import claim
 from cluster.serving.replica.replica import validate_batch
-from cluster.types import EncodedBatch
+from cluster.types import SCORING_VERSION, EncodedBatch
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 EOS_ID = 4
@@ -187,11 +187,15 @@ def test_plain_text_keeps_its_eos_although_chats_end_without_one(train, load):
     assert rewards_of(scores) == score_last_tokens(run, [ids])
 
 
-def test_a_run_whose_component_was_read_at_another_token_says_so(tmp_path):
-    claim(tmp_path, {"component_models": {"style": {"revision": "a+b"}}})
+def test_an_adapter_is_read_at_another_token_only_with_a_new_scoring_version(tmp_path):
+    def resume(version):
+        folder = tmp_path / str(version)
+        claim(folder, {"made_by": {"revision": "a+b"}, "scoring_version": version})
+        claim(folder, {"made_by": {"revision": "a.own-pad+b"}, "scoring_version": version})
 
-    with pytest.raises(ConfigError, match="read an adapter at another token"):
-        claim(tmp_path, {"component_models": {"style": {"revision": "a.own-pad+b"}}})
+    resume(SCORING_VERSION - 1)
+    with pytest.raises(ConfigError, match=r"holds a run with another made_by\.revision"):
+        resume(SCORING_VERSION)
 
 
 def test_a_replica_rejects_ids_that_an_earlier_client_has_trimmed_for_the_base(train):
