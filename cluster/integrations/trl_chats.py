@@ -2,11 +2,12 @@
 
 TRL's text lacks the special tokens, and a `<think>` that the template wrote. A completion is
 therefore read from its ids, as in verl's manager. That takes the trainer's tokenizer.
-AsyncGRPOTrainer and OnlineDPOTrainer pass none, so the named policy's stands in.
+AsyncGRPOTrainer scores in another process, so the named policy's stands in there.
 """
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -81,6 +82,8 @@ def _add_image(prompt: Any, image: Any) -> Any:
 def _make_reader(score: Any, columns: Mapping[str, Any], has_ids: bool) -> TurnReader | None:
     variables = _find_given_variables(columns)
     trainer: Any = getattr(columns.get("log_metric"), "__self__", None)
+    if trainer is None and has_ids:
+        trainer = _find_calling_trainer()
     if getattr(trainer, "processing_class", None) is None:
         policy = find_policy_tokens(_get_policy_name(score), has_ids)
         return TurnReader(policy, variables, _PASS_THE_VARIABLES) if policy else None
@@ -91,6 +94,14 @@ def _make_reader(score: Any, columns: Mapping[str, Any], has_ids: bool) -> TurnR
         renders_prompts = getattr(trainer, "rollout_func", None) is None
         variables = own or ({} if renders_prompts else None)
     return TurnReader(_policies[trainer], variables, _PASS_THE_VARIABLES)
+
+
+def _find_calling_trainer() -> Any:
+    """Return the trainer that is calling the hook, since OnlineDPOTrainer passes no trace of it."""
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code.co_name.startswith("_calculate_rewards"):
+            return frame.f_locals.get("self")
+    return None
 
 
 def _get_policy_name(score: Any) -> str | None:

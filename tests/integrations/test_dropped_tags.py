@@ -150,7 +150,7 @@ def test_a_tokenizer_without_a_template_ends_no_run(send):
     assert send(by_trl, one).text == one.text
 
 
-@pytest.mark.parametrize("hook", [by_async_grpo, by_online_dpo, by_nemo_rl, by_verifiers])
+@pytest.mark.parametrize("hook", [by_async_grpo, by_nemo_rl, by_verifiers])
 def test_token_ids_need_a_named_policy(hook, send, scorer, monkeypatch):
     one = make_rollout("qwen2_5", False)
     with pytest.raises(ConfigError, match="set REWARD_CLUSTER_POLICY"):

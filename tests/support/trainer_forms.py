@@ -148,7 +148,16 @@ def by_online_dpo(one, hook=None):
     hook = hook or trl.reward_func(failed=FAILED)
     padding = [one.tokenizer.pad_token_id] * 2 if one.tokenizer.pad_token else []
     prompt = [*one.asked, *one.earlier]
-    return hook([prompt], [[answer(one.text)]], completion_ids=[one.ids + padding])[0]
+
+    def _calculate_rewards_from_functions(self):
+        return hook([prompt], [[answer(one.text)]], completion_ids=[one.ids + padding])[0]
+
+    return _calculate_rewards_from_functions(OnlineTrainer(one.tokenizer))
+
+
+class OnlineTrainer:
+    def __init__(self, processing_class):
+        self.processing_class = processing_class
 
 
 def bind_variables(one):

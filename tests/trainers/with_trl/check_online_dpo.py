@@ -7,10 +7,9 @@ from trainers.service import serving
 STEPS = 4
 
 
-def test_each_sample_gets_its_reward_and_step(tmp_path, monkeypatch):
+def test_each_sample_gets_its_reward_and_step(tmp_path):
     with serving(tmp_path) as service:
         run = Run(service, "dpo", plain=True)
-        monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(run.folder / "policy"))
         run.start_over_http("-m", "trainers.with_trl.online_dpo", STEPS, steps=STEPS).finish()
         run.check()
         check_steps(run)
