@@ -9,7 +9,7 @@ The corpus is in `tests/support/behaviour`. The folder `behaviour` next to this 
 
 At a release, rename the changelog's heading "Unreleased", and run `record.py VERSION HEAD` and then
 `record.py`. Once it has been published, add it to `tests/support/releases.txt`.
-In `ops/docs/corrected-rewards.md`, put the version in place of "Unreleased".
+Then set `RELEASED_SCORING_VERSION` below.
 After adding a case, record every release again, oldest first.
 """
 
@@ -23,17 +23,19 @@ from support.behaviour.records import read_records
 from support.releases import COMMITS
 
 from cluster import __version__
+from cluster.types import SCORING_VERSION
 
 VERSIONS = [version for version in {**COMMITS, __version__: "HEAD"} if version != "0.1.0"]
 """The releases whose results are recorded, including one that is about to be published."""
+RELEASED_SCORING_VERSION = 9
+"""The highest scoring version of the latest release."""
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
 RECORDS = read_records(FOLDER)
 CHANGES = tomllib.loads((FOLDER / "changes.toml").read_text("utf-8"))
 HOW_TO_ACCEPT = """
 Fix each regression. If a difference is a correction:
-  1. Describe it in ops/docs/changelog.md, under "Unreleased". If rewards were wrong, also add a
-     row to the table in ops/docs/corrected-rewards.md.
+  1. Describe it in ops/docs/changelog.md, under "Unreleased".
   2. Add an entry to tests/release/behaviour/changes.toml, in which `*` matches any text:
        [[change]]
        changelog = "a few words that occur only in that entry of the changelog"
@@ -90,6 +92,11 @@ def test_each_listed_case_changed_in_the_release_that_describes_it():
         changed = [name for name in before if before[name] != after[name]]
         for pattern in change["cases"]:
             assert any(matches(pattern, name) for name in changed), f"remove {pattern!r}"
+
+
+def test_a_correction_raises_the_scoring_version():
+    *_, latest, now = RECORDS.values()
+    assert now == latest or SCORING_VERSION > RELEASED_SCORING_VERSION
 
 
 def test_each_case_was_recorded_for_the_latest_release():
