@@ -65,6 +65,8 @@ HOW_TO_KEEP = {
     "metrics": "an old metric is still exported",
     "environment": "an old variable is still read where the new one is not set",
 }
+REMOVED_FIELDS = {"cluster.engine.parity:VerifyReport": "warnings"}
+"""The fields whose removal has an upgrade step in the changelog, by class."""
 NAMING_TINY = {"annotate": ["--model", "tiny"], "raft": ["--reward.model", "tiny"]}
 """The flags that these commands' stored runs omitted, and that resuming them needs."""
 RUNS = [
@@ -102,7 +104,7 @@ def broken(old: dict[str, str], now: dict[str, str]) -> Iterator[str]:
 def test_every_public_name_is_still_there_and_takes_what_it_took(release: Path) -> None:
     from support.surface import surface
 
-    old = json.loads((release / "surface.json").read_text())
+    old = read_surface(release)
     now = surface(old["python"])
     found = []
     for part, how in HOW_TO_KEEP.items():
