@@ -155,7 +155,27 @@ class TextReader:
         )
 
     def read_text(self, text: str) -> Reading:
-        """Read a text in which nothing marks where the response starts."""
+        """Read a text in which nothing marks where the response starts.
+
+        Raises:
+            InvalidInput: The text cannot be read. That is the sample's fault if it could be read
+                with another response.
+        """
+        try:
+            return self._read_text(text)
+        except InvalidInput as error:
+            if self._reads_other_response(text):
+                error.blame_sample()
+            raise
+
+    def _reads_other_response(self, text: str) -> bool:
+        start = frames.find_last_response(text)
+        if not start:
+            return False
+        other = catch_invalid(self._read_text, f"{text[:start]} Yes.")
+        return isinstance(other, Reading) and bool(other.messages)
+
+    def _read_text(self, text: str) -> Reading:
         if self.policy and (parsed := self.policy.parse_text(text, self._is_shared)):
             prompt = _from_template(self.policy, parsed, POLICY)
             return _drop_default_system(prompt, text).complete(parsed.rest)
@@ -182,13 +202,12 @@ class TextReader:
             return variant.complete(variant.rest)
         if own and marker and _has_only_own(own, text) and (not is_policys or own.claims(text)):
             return Reading(own.close_text(text))
-        # The response may be the cause. If every text fails, the circuit breaker opens.
         if is_policys:
-            raise _build_policy_error(text).blame_sample()
+            raise _build_policy_error(text)
         if marker:
-            raise _build_unknown_error(marker).blame_sample()
+            raise _build_unknown_error(marker)
         if own and (stop := _find_foreign_stop(own, text)):
-            raise _build_stop_error(stop).blame_sample()
+            raise _build_stop_error(stop)
         return Reading(text)
 
     def _parse_variant(self, text: str, has_response: bool = False) -> _Prompt | None:

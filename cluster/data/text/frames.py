@@ -261,11 +261,12 @@ def _build_generation(
         for tags in REASONING_TAGS
         if tags.frame and frame in (None, tags.frame)
     ]
+    # Remains without a closing are ordinary words, unless the frame shows who wrote them.
     channels += [
-        Channels.without_special_tokens(*texts, is_guess)
+        Channels.without_special_tokens(opening, closing, is_guess)
         for name, remains in _REMAINS.items()
-        for texts in remains
-        if has_remains and frame in (None, name)
+        for opening, closing in remains
+        if has_remains and (frame == name or (is_guess and closing))
     ]
     openings = []
     if frame in (None, "gpt-oss"):
@@ -406,6 +407,18 @@ def find_response_start(text: str, position: int) -> int | None:
                 starts.append((turn.start(), -turn.end()))
             break
     return -min(starts)[1] if starts else None
+
+
+def find_last_response(text: str) -> int:
+    """Return where the last assistant's turn of `text` starts, or 0 if no frame marks one."""
+    starts = [
+        turn.end()
+        for markup in _MARKUP_BY_TEMPLATE.values()
+        if markup.marks[0] in text
+        for turn in re.finditer(markup.turn, text)
+        if _normalize_role(turn[1]) == "assistant"
+    ]
+    return max(starts, default=0)
 
 
 def has_tool_definitions(messages: list[Message]) -> bool:

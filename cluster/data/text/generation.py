@@ -108,8 +108,7 @@ class GenerationFormat:
                     f"the response starts with {opened[0]!r}, like reasoning whose special tokens "
                     "were removed, so nothing marks where its answer starts; decode responses with "
                     "their special tokens (in verl, use cluster.integrations.verl's "
-                    "RewardManager), send `reasoning_content`, or set `policy` if the policy has "
-                    "no such reasoning"
+                    "RewardManager), or send `reasoning_content`"
                 ).blame_sample()
         for opening in self.answer_openings:
             if opened := opening.match(text):

@@ -411,7 +411,6 @@ ORDINARY = [
     word + rest
     for word in ("analysis", "final", "thought", " to=self", " to=user")
     for rest in ("[0] is 12", "-2024.csv", "Score is 12", "结果是12", "\nbought", ".id", "2", "")
-    if word + rest != "thought\nbought"  # It may be Gemma 4's reasoning.
 ]
 
 
@@ -425,12 +424,16 @@ def test_a_prompts_frame_rules_out_the_channels_of_other_models(text):
     assert BUILT_IN.read((prompt_of("qwen3", ASKED), text)).chat == [*ASKED, answer(text)]
 
 
-def test_reasoning_whose_end_was_removed_fails_the_sample():
+def test_reasoning_whose_end_was_removed_fails_only_under_gemma_4():
     text = "thought\nPerhaps \\boxed{12}.\nIt is 13."
-    assert parse_response((ASKED, text), converter=converter_of("qwen3")).answer == text
-    for converter in (BUILT_IN, converter_of("gemma4")):
+    for converter in (BUILT_IN, converter_of("qwen3")):
+        assert parse_response((ASKED, text), converter=converter).answer == text
+    for prompt, converter in (
+        (ASKED, converter_of("gemma4")),
+        ("<bos><|turn>user\nHi<turn|>\n<|turn>model\n", BUILT_IN),
+    ):
         with pytest.raises(InvalidInput, match="special tokens") as raised:
-            parse_response((ASKED, text), converter=converter)
+            parse_response((prompt, text), converter=converter)
         assert raised.value.sample_fault
 
 
