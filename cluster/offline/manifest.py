@@ -41,6 +41,8 @@ MUTABLE_ENGINE_KEYS = tuple(
 Some affect only speed and memory. The others select the model. A change of model is still detected,
 because the model name and revision that scores report are checked separately.
 """
+_OPEN_SETTINGS = {"pad_token": "auto", "bos": "tokenizer", "chat_template": None}
+"""The engine settings without which a model may be refused, with their defaults."""
 _FINISHED = "finished_step"
 _HAS_ADAPTER_REVISIONS = "adapter_revisions"
 """A manifest key that earlier releases did not write. If it is set, a recorded model revision also
@@ -92,6 +94,7 @@ def claim(
             other = [(key, how) for key, how in other if key in remaining]
         if settings is not None:
             other += _find_differences(manifest, settings)
+        free = [*free, *_list_unchosen_keys(manifest)]
         changed = [
             how for key, how in other if not any(f"{key}.".startswith(f"{f}.") for f in free)
         ]
@@ -127,6 +130,19 @@ def read_manifest(folder: Path) -> dict[str, Any]:
 def is_commit(revision: str) -> bool:
     """Return whether `revision` is a full Hub commit hash."""
     return re.fullmatch("[0-9a-f]{40}", revision) is not None
+
+
+def _list_unchosen_keys(manifest: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the settings that a run may get once, because its model may be refused without them.
+
+    The releases that guessed instead did not record `pad_token`.
+    """
+    for section in ("engine", "reward_settings"):
+        stored = manifest.get(section)
+        if stored and "pad_token" not in stored:
+            for key, default in _OPEN_SETTINGS.items():
+                if stored.get(key, default) == default:
+                    yield f"{section}.{key}"
 
 
 def _drop_credentials(manifest: dict[str, Any]) -> dict[str, Any]:
