@@ -16,10 +16,8 @@ manual's benchmarks have the measured differences.
 from __future__ import annotations
 
 import gc
-import logging
 import math
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from statistics import fmean
@@ -341,8 +339,7 @@ def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
         if isinstance(result, PipelineReward)
     ]
     scorer = OfflineScorer.load(config)
-    with _hide_encoder_warnings():
-        encodings = scorer.encode([chat for _, chat, _ in pairs])
+    encodings = scorer.encode([chat for _, chat, _ in pairs])
     if other_recipes and (sentence := compare_with_published(config, scorer)):
         recipes = (*recipes, sentence)
     with avoid_fla_in_float32(scorer._engine.model.module):  # If the engine does not pack.
@@ -377,11 +374,10 @@ def _run_reference(
         The result for each chat, and sentences for the report: which recipe was used and, if
         `other_recipes` is set, how much the other recipes would change the rewards.
     """
-    with _hide_encoder_warnings():
-        engine_ids = [
-            tuple(encoding.input_ids.tolist()) if isinstance(encoding, Encoding) else None
-            for encoding in encoder.encode_all(chats)
-        ]
+    engine_ids = [
+        tuple(encoding.input_ids.tolist()) if isinstance(encoding, Encoding) else None
+        for encoding in encoder.encode_all(chats)
+    ]
     reference = TransformersReference(config, encoder.max_tokens)
 
     def count_matches(recipe: Recipe) -> int:
@@ -414,22 +410,6 @@ def _run_reference(
                 f"use --bos {policy}"
             )
     return expected, tuple(notes)
-
-
-def _hide_encoder_warnings() -> AbstractContextManager[None]:
-    """Hide advice to callers, since the test chats are unusual on purpose."""
-    return _hide_warnings(ChatEncoder.__module__)
-
-
-@contextmanager
-def _hide_warnings(module: str) -> Iterator[None]:
-    log = logging.getLogger(module)
-    level = log.level
-    log.setLevel(logging.ERROR)
-    try:
-        yield
-    finally:
-        log.setLevel(level)
 
 
 def _mark_steps(chat: Chat | ChatWithTools, head: Head | None) -> Chat | ChatWithTools:
