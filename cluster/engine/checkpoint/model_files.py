@@ -26,6 +26,8 @@ ADAPTER_WEIGHTS = "adapter_model.safetensors"
 OPENRLHF_KEYS = frozenset({"value_head_prefix", "normalize_reward"})
 """The keys that OpenRLHF adds to config.json."""
 VOCABULARY_FILES = ("tokenizer.json", "tekken.json", "*vocab*", "*.model*", "*.tiktoken", "*.spm")
+_DOWNLOAD_RECORD = ".cache/huggingface/download/config.json.metadata"
+"""A file that `hf download --local-dir` writes."""
 _CHECKPOINT_FOLDERS = ("*", "*/checkpoint-*", "checkpoints*/*", "checkpoints/*/model")
 """Where trainers save checkpoints inside their output folder."""
 
@@ -242,6 +244,15 @@ def resolve_snapshot(config: EngineConfig, refresh: bool = False) -> hub.Snapsho
             "local folder or a Hub model (owner/name)"
         )
     return hub.resolve(config.model, config.revision, refresh)
+
+
+def is_from_hub(config: EngineConfig) -> bool:
+    """Return whether the model is a Hub name, a folder in the Hub's cache, or a download."""
+    if resolve_snapshot(config):
+        return True
+    folder = resolve_model_folder(config).resolve()
+    is_cached = any(each.match("models--*/snapshots") for each in folder.parents)
+    return is_cached or (folder / _DOWNLOAD_RECORD).exists()
 
 
 def find_base_model(config: EngineConfig) -> EngineConfig | None:

@@ -21,6 +21,7 @@ from cluster.engine.checkpoint.input_format import (
 from cluster.engine.checkpoint.model_files import (
     find_base_model,
     is_encoder,
+    is_from_hub,
     read_config_json,
     resolve_snapshot,
     select_tokenizer_source,
@@ -54,7 +55,7 @@ def require_trained_input(
     trained = find_head_owner(config, adapter)
     framework = detect_framework(trained)
     # A published model follows its own files, as its users' code does.
-    is_published = resolve_snapshot(trained) is not None and find_base_model(trained) is None
+    is_published = is_from_hub(trained) and find_base_model(trained) is None
     if is_published or framework is Framework.TRAIN:
         return
     _check_template(encoder, config, trained)
@@ -77,7 +78,7 @@ def _check_shared_encoder(
             "encodes chats differently from its base model; use --bos template (engine.bos in a "
             f"service), which also applies to the base and its other adapters, or {_SERVE_ALONE}"
         )
-    if own.system != shared.system:
+    if own.system != shared.system and own.system not in encoder.render_sample():
         raise ModelRefused(
             f"{adapter.model!r} was trained with another default system message than its base "
             f"model (`system` in ms-swift's args.json); {_SERVE_ALONE}"

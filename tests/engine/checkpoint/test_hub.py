@@ -125,9 +125,12 @@ def test_a_published_full_model_follows_its_own_files(hub, tmp_path, smallest_ch
 
     with pytest.raises(ModelRefused, match=flag):
         OfflineScorer.load(EngineConfig(model=str(folder)))
-    [score] = load(hub).score(CHATS[:1])
+    cached = snapshot_download(hub.name)
+    downloaded = snapshot_download(hub.name, local_dir=tmp_path / "download")
 
-    assert score.reward == pytest.approx(expected["score"], abs=1e-4)
+    for model in (hub.name, cached, downloaded):
+        [score] = OfflineScorer.load(EngineConfig(model=model, dtype="float32")).score(CHATS[:1])
+        assert score.reward == pytest.approx(expected["score"], abs=1e-4)
 
 
 def test_a_new_load_follows_the_branch_unless_it_is_pinned(hub, tmp_path, random_checkpoint):

@@ -192,6 +192,20 @@ def test_an_adapter_of_ms_swift_with_its_own_input_shares_no_base(folder, tmp_pa
 
 
 @pytest.mark.thorough
+def test_an_adapter_of_ms_swift_shares_a_base_whose_template_has_its_system(folder, tmp_path):
+    (folder / "chat_template.jinja").write_text(read_template("qwen2_5"))
+    system = render(folder).partition("system\n")[2].partition("<|im_end|>")[0]
+    adapter = save_adapter(tmp_path / "adapter", folder, task_type="SEQ_CLS")
+    add_swift_arguments(adapter, system=system)
+
+    shared = OfflineScorer.load(configure(folder, adapters={"a": str(adapter)}))
+
+    expected = rewards_of(OfflineScorer.load(configure(adapter)).score([CHAT]))
+    assert system
+    assert rewards_of(shared.score([CHAT], adapter="a")) == pytest.approx(expected, abs=1e-4)
+
+
+@pytest.mark.thorough
 def test_an_adapter_of_ms_swift_has_its_new_tokens(folder, tmp_path):
     n_tokens = len(AutoTokenizer.from_pretrained(folder))
     model = AutoModelForSequenceClassification.from_pretrained(folder)
