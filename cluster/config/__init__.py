@@ -443,7 +443,7 @@ class RecordingConfig(Stored):
     and a few random groups are written. By default, no sample is stored. The flag also takes a
     relative path."""
     max_mib: Count = 1024
-    """Maximum size of all recordings in the folder, in MiB. Evenly spaced steps of the largest are
+    """Maximum size of each job's recorded samples, in MiB. Evenly spaced steps of that job are
     deleted to make room."""
 
 

@@ -44,7 +44,7 @@ from cluster.serving.calls import (
 )
 from cluster.serving.client.caller_warning import ResultsWithWarning
 from cluster.serving.client.identity import make_ray_attempt
-from cluster.serving.client.named_actors import CONTROL_GROUP
+from cluster.serving.client.named_actors import CONTROL_GROUP, stop_actor
 from cluster.serving.deadline import Deadline
 from cluster.serving.names import APP
 from cluster.serving.parts import LINGER_S, iter_parts
@@ -78,18 +78,22 @@ class RewardClient:
         app: The name of the Serve application.
         job: The Ray job that the actor belongs to, or "" for none.
         ends_with_job: Whether the actor exits when that job finishes.
+        job_name: The name for those of that job's calls that state none.
     """
 
-    def __init__(self, app: str = APP, job: str = "", ends_with_job: bool = False) -> None:
+    def __init__(
+        self, app: str = APP, job: str = "", ends_with_job: bool = False, job_name: str = ""
+    ) -> None:
         self._app = app
         self._job = job
+        self._job_name = job_name
         self._backend = self._create_backend()
         self._is_shut = False
         self._n_calls = 0
         self._process_id = secrets.token_hex(8)
         self._prepare()
         if job and ends_with_job:
-            exit_with_job(job)
+            exit_with_job(job, stop_actor)
 
     async def score(
         self,
@@ -139,7 +143,7 @@ class RewardClient:
             groups=groups,
             phase=phase,
             trainer_rewards=trainer_rewards,
-            caller=_read_caller(caller, n, job),
+            caller=self._identify_caller(caller, n, job),
         )
         items: Sequence[Any] = [None] * n
         with self._track_call():
@@ -237,7 +241,7 @@ class RewardClient:
             rewards=rewards,
             adapter=adapter,
             per_turn=per_turn,
-            caller=_read_caller(caller, n, job),
+            caller=self._identify_caller(caller, n, job),
         )
         async with aclosing(self._iter_parts(conversations, options)) as parts:
             async for part in parts:
@@ -356,7 +360,9 @@ class RewardClient:
             _, arguments = self._read_request(request, {"score_merged": "score"})
             conversations = arguments.pop("conversations")
             n = len(conversations)
-            caller = _read_caller(arguments.pop("caller", None), n, arguments.get("job", ""))
+            caller = self._identify_caller(
+                arguments.pop("caller", None), n, arguments.get("job", "")
+            )
             options = replace(CallOptions.create(n, caller=caller, **arguments), is_merged=True)
             async with aclosing(self._iter_parts(conversations, options, LINGER_S)) as parts:
                 async for part in parts:
@@ -399,6 +405,15 @@ class RewardClient:
 
     async def _read_reward_state(self, deadline_s: float | None = None) -> wire.Record:
         return await self._backend.fetch_reward_state(self._to_deadline(deadline_s))
+
+    async def _flush_reports(self) -> None:
+        from cluster.serving.runs.reporter import flush_reports
+
+        await flush_reports()
+
+    def _identify_caller(self, stated: Any, n: int, job: str) -> Caller:
+        """Other Ray jobs may share this actor, and do not take its job's name."""
+        return _read_caller(stated, n, job, self._job_name if job == self._job else "")
 
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
@@ -456,6 +471,7 @@ _WIRE_METHODS = {
     "status": "_read_status",
     "progress": "_read_progress",
     "ping": "_ping",
+    "flush_reports": "_flush_reports",
     "function_inputs": "_read_function_inputs",
     "reward_state": "_read_reward_state",
 } | {
@@ -474,7 +490,7 @@ _WIRE_METHODS = {
 """Maps the method name in a request of `handle` to the `RewardClient` method that runs it."""
 
 
-def _read_caller(caller: Any, n: int, job: str) -> Caller:
+def _read_caller(caller: Any, n: int, job: str, default_name: str) -> Caller:
     """Validate what a caller says about itself. Unknown keys may come from a later release."""
     if caller is None:
         caller = {}
@@ -487,7 +503,7 @@ def _read_caller(caller: Any, n: int, job: str) -> Caller:
     sample_ids: Sequence[int] = range(first, first + n) if isinstance(first, int) else ()
     if "sample_offsets" in caller:  # A stream is resumed with the samples that have no result.
         sample_ids = [first + i for i in caller["sample_offsets"]]
-    job_name = check_job_name(caller.get("job_name"))
+    job_name = check_job_name(caller.get("job_name")) or default_name
     phase = check_phase(caller.get("phase"))
     return Caller(job_name, _get_attempt(job), phase, sample_ids, patience_s)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -23,6 +23,7 @@ from cluster.serving.client.named_actors import (
     create_actor,
     find_actor,
     make_actor_name,
+    stop_actor,
     wait_until_replaced,
 )
 from cluster.serving.client.searching_actor import SearchingRewardClient
@@ -90,16 +91,16 @@ def connect_to(
     """Return the client actor for a service that `choose_service` has chosen."""
     full_name = name_actor(chosen, name, per_node)
     job = "" if name is not None and detached else get_current_job_id()
+    job_name = get_job_name() if job else ""
     node = ray.get_runtime_context().get_node_id() if per_node else ""
     if isinstance(chosen, Endpoint):
         actor: ActorHandle[RewardClient] = connect_over_http(
-            chosen, full_name, job, node, ends_with_job=not detached, wait=wait
+            chosen, full_name, job, job_name, node, ends_with_job=not detached, wait=wait
         )
         return actor
     if isinstance(chosen, Search):
         chosen.begin()
-        job_name = get_job_name() if job else ""
-        arguments = chosen, job_name, job, not detached
+        arguments = chosen, job, not detached, job_name
         placement = place_actor("", is_loopback=False)
         actor = create_actor(SearchingRewardClient, full_name, *arguments, placement=placement)
         return keep_handle(full_name, actor)
@@ -112,13 +113,15 @@ def connect_to(
     if service is not None:
         # The service creates the actor in its environment, since the caller's may lack packages.
         with contextlib.suppress(RayError, ValueError):  # either actor may have exited
-            created = service.create_client.remote(
-                name=full_name, job=job, ends_with_job=not detached, node=node
-            )
+            create = partial(service.create_client.remote, full_name, job, not detached, node)
+            try:
+                created = create(job_name)
+            except TypeError:  # The service runs an earlier release.
+                created = create()
             ray.get(created, timeout=CREATE_TIMEOUT_S)
             return ray.get_actor(full_name, namespace=NAMESPACE)
     environment = fetch_runtime_env(app)
-    args = full_name, app, job, not detached
+    args = full_name, app, job, not detached, job_name
     return create_actor(RewardClient, *args, node=node, environment=environment)
 
 
@@ -144,7 +147,7 @@ def disconnect(
     actor = find_actor(full_name)
     if actor is None:
         return False
-    ray.kill(actor, no_restart=True)
+    stop_actor(actor)
     wait_until_replaced(full_name, get_actor_id(actor), ACTOR_EXIT_TIMEOUT_S)
     return True
 

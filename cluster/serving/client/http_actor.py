@@ -20,7 +20,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from cluster.errors import NotReady, RewardError, Unauthorized
 from cluster.proxies import is_this_machine
 from cluster.serving.client.actor import RewardClient
-from cluster.serving.client.identity import JOB_VARIABLE, get_job_name
 from cluster.serving.client.named_actors import create_actor, find_actor
 from cluster.serving.names import KEY_VARIABLE
 from cluster.serving.retry import unwrap_ray_error
@@ -58,12 +57,10 @@ class Endpoint:
         """Takes the application's place in an actor's name. Each key gets its own actors."""
         return "http-" + hashlib.sha256(repr((self.url, self.key)).encode()).hexdigest()[:10]
 
-    def create_backend(self, job_name: str) -> Any:
-        """Return a client actor's backend. `job_name` is for the calls that name no job."""
+    def create_backend(self) -> Any:
+        """Return a client actor's backend."""
         from cluster.serving.client.http_backend import HttpBackend
 
-        if job_name:
-            os.environ[JOB_VARIABLE] = job_name
         return HttpBackend(self.url, self.key)
 
     def check(self) -> None:
@@ -91,15 +88,21 @@ class HttpRewardClient(RewardClient):
     ) -> None:
         os.environ[RUN_VARIABLE] = run  # Calls then fail at once if the job's service has ended.
         self._endpoint = endpoint
-        self._job_name = job_name
-        super().__init__(endpoint.name, job, ends_with_job)
+        super().__init__(endpoint.name, job, ends_with_job, job_name)
 
     def _create_backend(self) -> Any:
-        return self._endpoint.create_backend(self._job_name)
+        return self._endpoint.create_backend()
 
 
 def connect_over_http(
-    endpoint: Endpoint, name: str, job: str, node: str, *, ends_with_job: bool, wait: bool
+    endpoint: Endpoint,
+    name: str,
+    job: str,
+    job_name: str,
+    node: str,
+    *,
+    ends_with_job: bool,
+    wait: bool,
 ) -> Any:
     """Find or create the actor `name`. Only a new one needs the service to be reachable.
 
@@ -113,7 +116,6 @@ def connect_over_http(
         elif not wait:
             endpoint.check()
         run = os.environ.get(RUN_VARIABLE, "")
-        job_name = get_job_name() if job else ""
         arguments = endpoint, run, job, ends_with_job, job_name
         placement = place_actor(node, is_loopback)
         actor = create_actor(HttpRewardClient, name, *arguments, placement=placement)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
 
 import ray
+from ray.exceptions import RayError
 
+from cluster.serving import wire
 from cluster.serving.client.actor_facade import make_facade
 from cluster.serving.names import NAMESPACE
 from cluster.serving.runtime.placement import place_on_node, place_on_service_nodes
@@ -26,6 +29,7 @@ CONTROL_SLOTS = 5000
 MAX_PENDING_CALLS = 101_000
 """Maximum pending calls per process: 100,000 futures, and urgent and control calls behind them.
 Beyond it, `.remote()` raises PendingCallsLimitExceeded."""
+FLUSH_TIMEOUT_S = 10.0
 
 
 def make_actor_name(service: str, name: str | None, per_node: bool) -> str:
@@ -84,6 +88,22 @@ def find_actor(name: str) -> ActorHandle[Any] | None:
         return ray.get_actor(name, namespace=NAMESPACE)
     except ValueError:
         return None
+
+
+def flush_actors(actors: Sequence[Any]) -> None:
+    """Wait until these client actors have reported their finished calls to the histories."""
+    request = wire.make_request("flush_reports", {})
+    refs = []
+    for actor in actors:
+        with suppress(RayError, AttributeError):  # It is full, or from an earlier release.
+            refs.append(actor.handle_control.remote(request))
+    ray.wait(refs, num_returns=len(refs), timeout=FLUSH_TIMEOUT_S)
+
+
+def stop_actor(actor: ActorHandle[Any]) -> None:
+    """End a client actor for good, once the history has its last step."""
+    flush_actors([actor])
+    ray.kill(actor, no_restart=True)
 
 
 def find_service_actor(client: ActorHandle[Any]) -> ActorHandle[Any] | None:

@@ -32,21 +32,19 @@ WARNING_INTERVAL_S = 10.0
 class SearchingRewardClient(RewardClient):
     """A `RewardClient` whose calls wait until it has found its service."""
 
-    def __init__(self, search: Search, job_name: str, job: str, ends_with_job: bool) -> None:
+    def __init__(self, search: Search, job: str, ends_with_job: bool, job_name: str) -> None:
         self._search = search
-        self._job_name = job_name
-        super().__init__(search.app, job, ends_with_job)
+        super().__init__(search.app, job, ends_with_job, job_name)
 
     def _create_backend(self) -> Any:
-        return SearchingBackend(self._search, self._job_name)
+        return SearchingBackend(self._search)
 
 
 class SearchingBackend:
     """Forwards the methods of `RayBackend` to the backend of the service that it finds."""
 
-    def __init__(self, search: Search, job_name: str) -> None:
+    def __init__(self, search: Search) -> None:
         self._search = search
-        self._job_name = job_name
         self._service: str | Endpoint | None = None
         self._found = asyncio.Event()
         self._attempt = CachedCall(self._search_once, 0.0)
@@ -136,7 +134,7 @@ class SearchingBackend:
         assert service is not None
         if isinstance(service, Endpoint):
             logger.warning("Using the reward service at %s for futures, over HTTP.", service.url)
-            return service.create_backend(self._job_name)
+            return service.create_backend()
         from cluster.serving.client.ray_backend import RayBackend
 
         return RayBackend(service)

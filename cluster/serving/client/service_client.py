@@ -52,12 +52,14 @@ class ServiceClient(RewardClient):
             target=self._watch, args=(own_handle,), name="service-watch", daemon=True
         ).start()
 
-    async def create_client(self, name: str, job: str, ends_with_job: bool, node: str) -> None:
+    async def create_client(
+        self, name: str, job: str, ends_with_job: bool, node: str, job_name: str = ""
+    ) -> None:
         """Create a Ray job's client actor, which inherits this actor's `runtime_env`.
 
         `connect` calls this. See `RewardClient` and `create_actor` for the arguments.
         """
-        args = RewardClient, name, self._app, job, ends_with_job
+        args = RewardClient, name, self._app, job, ends_with_job, job_name
         await asyncio.to_thread(create_actor, *args, node=node)  # it blocks on Ray
 
     @ray.method(concurrency_group=CONTROL_GROUP)

@@ -43,7 +43,7 @@ from cluster.serving.names import INGRESS, REPLICA, STOP_COMMAND
 from cluster.serving.replica.loaded import apply_weights_config
 from cluster.serving.runtime import ray_private, ray_session
 from cluster.serving.runtime.placement import HEAD_RESOURCE, list_nodes
-from cluster.serving.runtime.probes import call_all_replicas
+from cluster.serving.runtime.probes import PROBE_TIMEOUT_S, call_all_replicas
 from cluster.serving.runtime.ray_private import get_http_host_and_port
 from cluster.serving.runtime.ray_session import fetch_serve_status, get_first_line
 from cluster.serving.runtime.resources import check_deployment_fit
@@ -437,12 +437,14 @@ def check_http_options(schema: ServeDeploySchema) -> None:
         )
 
 
-def call_replicas(app: str, deployment: str, method: str) -> list[Any]:
+def call_replicas(
+    app: str, deployment: str, method: str, timeout_s: float = PROBE_TIMEOUT_S
+) -> list[Any]:
     """Call `method` on every replica of a deployment and return the results.
 
     The result of an unresponsive replica is None. The list is empty if `app` is not running.
     """
     with contextlib.suppress(RayError, RayServeException):
         handle: Any = serve.get_deployment_handle(deployment, app)
-        return asyncio.run(call_all_replicas(handle, method))
+        return asyncio.run(call_all_replicas(handle, method, timeout_s=timeout_s))
     return []

@@ -21,10 +21,10 @@ from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
 from cluster.errors import NotReady
 from cluster.serving.client.connect import list_client_actors
+from cluster.serving.client.named_actors import FLUSH_TIMEOUT_S, flush_actors
 from cluster.serving.deployment.deploy import call_replicas, deploy
 from cluster.serving.deployment.serve_config import get_user_config, iter_reward_apps, update_block
 from cluster.serving.names import BATCHER, DRAINING, INGRESS
-from cluster.serving.runs.reporter import REPORT_INTERVAL_S
 from cluster.serving.runtime.ray_private import delete_app, list_app_details
 from cluster.serving.runtime.ray_session import guard_serve_call
 
@@ -85,6 +85,8 @@ def drain(schema: ServeDeploySchema, drain_s: float) -> PendingWork:
         remaining = poll_pending_work(names)
     if initial.calls or initial.unresponsive:
         time.sleep(max(0.0, min(RESULT_FETCH_DELAY_S, end - time.monotonic())))
+    if not remaining.unresponsive:
+        flush_recordings(names)
     for name in [app.name for app in schema.applications]:
         with contextlib.suppress(RayError, RayServeException):  # Serve has been shut down
             delete_app(name, wait=time.monotonic() < end)
@@ -93,10 +95,11 @@ def drain(schema: ServeDeploySchema, drain_s: float) -> PendingWork:
 
 def flush_recordings(names: list[str]) -> None:
     """Write out the recordings and histories of applications whose callers have finished."""
-    time.sleep(1.5 * REPORT_INTERVAL_S if names else 0)
     for name in names:
-        with contextlib.suppress(KeyError):  # It has no Batcher yet.
-            call_replicas(name, BATCHER, "flush")
+        with contextlib.suppress(KeyError, RayError):  # It has no deployments yet, or Ray is gone.
+            flush_actors(list_client_actors(name))
+            call_replicas(name, INGRESS, "flush_reports", FLUSH_TIMEOUT_S)
+            call_replicas(name, BATCHER, "flush", FLUSH_TIMEOUT_S)
 
 
 def poll_pending_work(names: list[str]) -> PendingWork:

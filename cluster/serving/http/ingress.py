@@ -39,6 +39,7 @@ from cluster.serving.http.row_scorer import RowScorer
 from cluster.serving.http.service import TokenizedChat, tokenize_conversations
 from cluster.serving.model_free import NO_MODEL_INFO
 from cluster.serving.names import DRAINING, INGRESS, REPLICA
+from cluster.serving.runs.reporter import flush_reports
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.head_monitor import HeadMonitor
 from cluster.serving.runtime.job_workplace import enter_workplace
@@ -355,6 +356,10 @@ class Ingress:
     async def n_inside(self) -> int:
         """Return the number of requests in flight."""
         return self._limit.n_in_flight + self._rows.n_in_flight + self._polled.count_uncollected()
+
+    async def flush_reports(self) -> None:
+        """Report the finished requests to the histories, because the service is about to end."""
+        await flush_reports()
 
     async def poll(self, token: str, wait_s: float, *more: Any) -> Response | None:
         """Answer a poll that another replica received, or return None if the token is unknown."""

@@ -9,6 +9,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context
+from weakref import WeakSet
 
 from cluster.data.sample import Sample
 from cluster.errors import RewardError
@@ -28,6 +29,15 @@ statistics but the counts of scored, failed and substituted rewards."""
 RecordResults = Callable[
     [CallOptions, Sequence[Sample | RewardError | None], Sequence[ScoreResult]], None
 ]
+
+_reporters: WeakSet[RewardStatsReporter] = WeakSet()
+
+
+async def flush_reports() -> None:
+    """Report the calls that this process has finished, before it or the service ends."""
+    for reporter in list(_reporters):
+        # A caller that stops waiting must not cancel the report.
+        await asyncio.shield(asyncio.create_task(reporter.flush(), context=Context()))
 
 
 async def _claim_nothing(sample_ids: list[int]) -> tuple[set[int], bool]:
@@ -64,6 +74,8 @@ class RewardStatsReporter:
         self._in_flight: dict[Position, tuple[int, float]] = {}
         self._sampler = StepSampler()
         self._reporter: asyncio.Task[None] | None = None
+        self._sending = asyncio.Lock()
+        _reporters.add(self)
 
     @contextmanager
     def track(self, options: CallOptions) -> Iterator[RecordResults]:
@@ -88,6 +100,12 @@ class RewardStatsReporter:
         with self.track(options) as record:
             record(options, [Sample.of(each) for each in conversations], results)
 
+    async def flush(self) -> None:
+        """Report the finished calls at once, and wait for a report that is under way."""
+        async with self._sending:
+            if self._calls:
+                await self._send_calls()
+
     def _keep(self, call: FinishedCall) -> None:
         while self._calls and self._n_samples > MAX_SAMPLES:
             dropped = self._calls.popleft()
@@ -102,19 +120,22 @@ class RewardStatsReporter:
     async def _report(self) -> None:
         while self._calls:
             await asyncio.sleep(REPORT_INTERVAL_S)
-            calls = self._calls
-            self._calls = deque()
-            self._n_samples = 0
-            outcomes = self._outcomes
-            self._outcomes = Counter()
-            try:
-                repeated, is_recording = await self._claim(list_sample_ids(calls))
-                new = skip_repeated(calls, repeated)
-                steps = await asyncio.to_thread(measure_calls, new, is_recording, self._sampler)
-                outcomes += await asyncio.to_thread(_count_outcomes, new)
-                await self._send(StatsReport({}, outcomes, steps, time.monotonic()))
-            except Exception as error:  # the service may be shutting down
-                logger.debug("Dropped a statistics report; scoring is not affected: %s", error)
+            await self.flush()
+
+    async def _send_calls(self) -> None:
+        calls = self._calls
+        self._calls = deque()
+        self._n_samples = 0
+        outcomes = self._outcomes
+        self._outcomes = Counter()
+        try:
+            repeated, is_recording = await self._claim(list_sample_ids(calls))
+            new = skip_repeated(calls, repeated)
+            steps = await asyncio.to_thread(measure_calls, new, is_recording, self._sampler)
+            outcomes += await asyncio.to_thread(_count_outcomes, new)
+            await self._send(StatsReport({}, outcomes, steps, time.monotonic()))
+        except Exception as error:  # the service may be shutting down
+            logger.debug("Dropped a statistics report; scoring is not affected: %s", error)
 
 
 def list_sample_ids(calls: Sequence[FinishedCall]) -> list[int]:

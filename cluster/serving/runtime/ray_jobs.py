@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 import ray
@@ -32,13 +33,13 @@ def get_current_job_id() -> str:
     return job
 
 
-def exit_with_job(job: str) -> None:
-    """Kill the current actor permanently once `job` has finished. Call this in its constructor."""
+def exit_with_job(job: str, stop: Callable[[Any], None]) -> None:
+    """Pass the current actor to `stop` once `job` has finished. Call this in its constructor."""
     actor: Any = ray.get_runtime_context().current_actor
-    threading.Thread(target=_watch, args=(actor, job), name="job-watch", daemon=True).start()
+    threading.Thread(target=_watch, args=(actor, job, stop), name="job-watch", daemon=True).start()
 
 
-def _watch(actor: Any, job: str) -> None:
+def _watch(actor: Any, job: str, stop: Callable[[Any], None]) -> None:
     while True:
         time.sleep(POLL_INTERVAL_S)
         try:
@@ -47,4 +48,4 @@ def _watch(actor: Any, job: str) -> None:
             continue
         if ended:
             logger.info("Ray job %s has finished; stopping its client actor.", job)
-            ray.kill(actor, no_restart=True)
+            stop(actor)
