@@ -81,6 +81,17 @@ RUNS = [
 ]
 
 
+def read_surface(release: Path) -> dict[str, Any]:
+    """Return a release's public interfaces, without the removed fields."""
+    surface: dict[str, Any] = json.loads((release / "surface.json").read_text())
+    for cls, field in REMOVED_FIELDS.items():
+        surface["python"].pop(f"{cls}.{field}", None)
+        for part in (surface["python"], surface["pickles"]):
+            if cls in part:
+                part[cls] = re.sub(rf" (\d+\.)?{field}\b", "", part[cls])
+    return surface
+
+
 def broken(old: dict[str, str], now: dict[str, str]) -> Iterator[str]:
     """Yield each name or parameter of `old` that is gone, and each newly required parameter."""
     for name, said in old.items():
@@ -165,7 +176,7 @@ def test_a_killed_run_is_resumed(
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_every_pickled_public_dataclass_keeps_its_values_under_their_names(release: Path) -> None:
     """If this fails, make the class a `Stored`, and list its `inserted_fields`."""
-    for path, names in json.loads((release / "surface.json").read_text())["pickles"].items():
+    for path, names in read_surface(release)["pickles"].items():
         cls: Any = pkgutil.resolve_name(path)
         # Python itself restores these by name.
         if not hasattr(cls, "__setstate__") or issubclass(cls, functools.partial):
@@ -181,7 +192,7 @@ def test_every_pickled_public_dataclass_keeps_its_values_under_their_names(relea
 def test_types_that_clients_of_earlier_releases_read_only_gain_fields_at_the_end(
     release: Path,
 ) -> None:
-    for path, names in json.loads((release / "surface.json").read_text())["pickles"].items():
+    for path, names in read_surface(release)["pickles"].items():
         if path.startswith("cluster.types:"):
             current = [field.name for field in dataclasses.fields(pkgutil.resolve_name(path))]
             assert current[: len(names.split())] == names.split()
