@@ -296,8 +296,9 @@ def _split_by_count(
             "policy's stop token that is not a reply in the policy's chat template; check that "
             f"this is the template that the trainer uses, {_PASS_THE_RECORD}"
         )
-    elif n_replies and not is_cut:
-        cause = "the trainer reports more replies than the policy's chat template marks"
+    elif n_replies and not n_found and not is_cut:
+        # A loop that marks one reply marks all of them, and may count one that it has dropped.
+        cause = "the trainer reports replies, but the policy's chat template marks none"
         raise _build_unsplit_error(cause, _PASS_THE_RECORD)
     return parts
 

@@ -393,6 +393,11 @@ def test_a_rollout_whose_replies_leave_no_trace_fails(turn):
     assert by_verl(turn, OUTPUT, "12") == FAILED
 
 
+def test_an_agent_loop_may_count_a_reply_that_it_did_not_append(sent):
+    assert by_verl(QWEN_CALL + END, qwen_reply(), f"No.{END}", n_turns=5) != FAILED
+    assert sent()[-2:] == [RESULT, answer("No.")]
+
+
 def test_output_that_imitates_the_policys_turn_is_blamed():
     echoed = f"<|endoftext|>{END}\n{HEADER}12<|endoftext|>"
     assert by_verl(f"{QWEN_CALL}{END}\n", qwen_reply(echoed), f"No.{END}") == FAILED
