@@ -16,6 +16,7 @@ from cluster.data.media import (
     ExpandedPair,
     contains_media,
     get_messages,
+    has_marker,
     is_plain_text,
 )
 from cluster.data.results import catch_invalid
@@ -51,7 +52,7 @@ def has_placeholder(sample: Sample, pattern: re.Pattern[str] = PLACEHOLDER) -> b
     text = sample.body if sample.form == "text" else sample.text_prompt
     if text is None:
         return _opens_with_placeholder(get_messages(sample), pattern)
-    if "<" not in text or not pattern.search(text):
+    if "<" not in text or not has_marker(text, pattern):
         return False
     reading = sample.reading or catch_invalid(BUILT_IN.read, sample.conversation, Reader(None))
     if isinstance(reading, Reading) and reading.messages:
@@ -67,4 +68,4 @@ def _opens_with_placeholder(messages: Sequence[Any], pattern: re.Pattern[str]) -
     if not isinstance(checked, list):
         return False  # Reading the sample reports that.
     prompt = takewhile(lambda message: message["role"] != "assistant", checked)
-    return any(pattern.search(message["content"]) for message in prompt)
+    return any(has_marker(message["content"], pattern) for message in prompt)

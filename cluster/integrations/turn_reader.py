@@ -22,6 +22,7 @@ from cluster.integrations.policy_tokens import PolicyTokens
 from cluster.types import ChatWithTools, Message
 
 _REASONING_WORD = re.compile("(?i)think|reasoning")
+_REASONING_OFF = {"enable_thinking": False, "thinking": False, "reasoning_effort": "none"}
 _QUOTED_WORD = re.compile(r"""['"](\w{2,16})['"]""")
 _QUESTION = [{"role": "user", "content": "Hi"}]
 _CALL = {"id": "a" * 9, "type": "function", "function": {"name": "f", "arguments": {}}}
@@ -97,8 +98,8 @@ class TurnReader:
 
     def find_removed_tag(self) -> str | None:
         """Return the special token that ends the reasoning, unless a variable turns that off."""
-        values = (self._variables or {}).values()
-        is_off = any(value is False or value == "none" for value in values)
+        variables = self._variables or {}
+        is_off = any(variables.get(name) == value for name, value in _REASONING_OFF.items())
         return None if is_off else _find_special_closing(self.policy)
 
     def find_start(self, history: Sequence[Any]) -> TurnStart:

@@ -15,7 +15,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from cluster.data.converter import Reading
-from cluster.data.media import PLACEHOLDER
+from cluster.data.media import has_marker
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rollout
 from cluster.data.trainer_values import PROMPT, TEXT
@@ -235,7 +235,7 @@ class RewardManager:
 def _has_image_from_tool(chat: Reading) -> bool:
     rollout = dropwhile(lambda message: message["role"] != "assistant", chat.messages)
     replies = (message for message in rollout if message["role"] != "assistant")
-    return any(PLACEHOLDER.search(reply["content"]) for reply in replies)
+    return any(has_marker(reply["content"]) for reply in replies)
 
 
 def _find_tokens(item: Any) -> tuple[Any, Any]:

@@ -115,6 +115,20 @@ def test_the_function_refuses_a_prompt_with_verls_image_tag(scorer, score):
         score("Red.", {"prompt": [user("<image>Which colour?")]})
 
 
+@pytest.mark.parametrize(
+    "prompt",
+    ["Add a <video> element.", "What is `<image>` in SVG?", "Fix <audio><source></audio>."],
+)
+def test_a_prompt_about_markup_has_no_media(prompt):
+    assert by_function("Done.", {"prompt": [user(prompt)]}) != FAILED
+
+
+def test_a_tool_may_quote_a_placeholder():
+    code = 'image_token = "<|image_pad|>"'
+    assert by_manager(QWEN_CALL, END, reply(code), "No.", END) != FAILED
+    assert by_manager(QWEN_CALL, END, reply(code + PAD), "No.", END) == FAILED
+
+
 @pytest.mark.parametrize("n_outages", [2, 10**6])
 def test_an_outage_does_not_count_as_a_setting_about_media(scorer, monkeypatch, n_outages):
     outages = iter(range(n_outages))
@@ -229,3 +243,9 @@ def test_the_first_turn_of_a_rollout_gets_the_tag(scorer, folder_of):
 def test_the_first_call_is_refused_if_the_reasoning_cannot_be_found(folder_of, score, name, remedy):
     with pytest.raises(ConfigError, match=remedy):
         score("24", policy=folder_of(name))
+
+
+def test_another_variable_does_not_turn_the_reasoning_off(folder_of):
+    variables = {"enable_thinking": True, "preserve_thinking": False}
+    with pytest.raises(ConfigError, match="special token"):
+        by_function("24", policy=folder_of("gemma4_v10"), chat_template_kwargs=variables)

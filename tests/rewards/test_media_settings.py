@@ -227,8 +227,9 @@ def test_a_query_is_split_however_far_its_images_are_expanded(n, placeholder, st
         ("<image>", "<fake_token_around_image><global-img>" + "<image>" * 64, True),
         ("<new>", "<new>" * 576, True),
         ("<image>", "<image>", False),
+        ("`<|image_pad|>`", "`<|image_pad|>`", False),
     ],
-    ids=["llava", "smolvlm", "unknown", "svg"],
+    ids=["llava", "smolvlm", "unknown", "svg", "quoted"],
 )
 def test_an_expansion_shows_that_a_query_has_media(tag, seen, has_media, is_templated):
     template = "<|im_start|>user\n{}What colour?<|im_end|>\n<|im_start|>assistant\n".format
@@ -272,6 +273,7 @@ def test_a_placeholder_in_the_prompt_is_refused_unless_media_is_ignored(chat):
     "chat",
     [
         *in_every_form("What does <image> mean in SVG?", "It is like <|image_pad|>."),
+        *in_every_form("Is `<|image_pad|>` like the <|video_pad|> token?", "Yes."),
         [shown_text("Hi"), ANSWER, {"role": "tool", "content": "<|image_pad|>"}, ANSWER],
     ],
 )

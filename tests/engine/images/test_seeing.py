@@ -170,6 +170,12 @@ def test_a_placeholder_that_the_policy_writes_stays_text(family, token, load):
     )
 
 
+def test_a_quoted_placeholder_is_no_lost_image(load):
+    chat = [turn("user", "Is `<|image_pad|>` like the <image> tag?"), SAID]
+    [result] = score(load(), [chat])
+    assert result.n_tokens
+
+
 def test_a_later_mention_of_the_tag_moves_no_image(load, find_folder):
     chat = [turn("user", RED, "As SVG?"), SAID, turn("user", "Use no <image> tag."), SAID]
     [result] = score(load(), [chat])
