@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from cluster.data.conversation import Checked, Reader
+from cluster.data.conversation import Checked, Reader, normalize_role
 from cluster.data.converter import SET_POLICY, Converter, Reading
 from cluster.data.final_answer import remove_reasoning
 from cluster.data.media import has_media
@@ -145,4 +145,5 @@ class Inputs:
 
 def _lacks_response(messages: Chat) -> bool:
     """Text and token ids have no messages."""
-    return bool(messages) and not any(each["role"] == "assistant" for each in reversed(messages))
+    roles = (normalize_role(each["role"]) for each in reversed(messages))
+    return bool(messages) and "assistant" not in roles

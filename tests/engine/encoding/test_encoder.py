@@ -84,6 +84,19 @@ def test_only_a_chat_without_any_assistant_turn_is_refused(tiny, tiny_tokenizer)
         assert isinstance(encoding, Encoding)
 
 
+def test_a_templates_own_name_for_the_assistant_marks_a_response(tiny_tokenizer):
+    as_in_gemma = (
+        "{% for m in messages %}{{ 'model' if m.role == 'assistant' else m.role }}: "
+        "{{ m.content }}\n{% endfor %}"
+    )
+    tokenizer = with_template(tiny_tokenizer, as_in_gemma)
+    gemma = ChatEncoder(tokenizer, len(tokenizer), 100)
+
+    encoding = gemma.encode([CHAT[0], CHAT[1] | {"role": "model"}])
+
+    assert encoding.input_ids.tolist() == gemma.encode(CHAT).input_ids.tolist()
+
+
 def test_a_head_that_compares_labels_may_judge_a_users_turn(tiny_tokenizer):
     head = Head(tokens={"a": 1.0, "b": -1.0})
     judge = ChatEncoder(tiny_tokenizer, len(tiny_tokenizer), 100, head=head)
