@@ -141,6 +141,23 @@ async def test_a_server_without_real_counts_is_never_refused(server, make_counte
     assert count_extra(server) <= 2
 
 
+@pytest.mark.parametrize(
+    ("settings", "reported"),
+    [({}, {}), ({"messages": IN_TURNS}, {"cache_creation_input_tokens": 5000})],
+)
+async def test_a_server_that_omits_cache_writes_is_not_refused(server, settings, reported):
+    def reply(request):
+        found = judge.reply(request)
+        if found["usage"]["prompt_tokens"] > 1024:  # A shorter prompt is not cached.
+            found["usage"] |= {"prompt_tokens": 3, **reported}
+        return found
+
+    judge = Judged(server, count_all, **settings)
+    server.replies = [reply]
+    assert await judge.score(PROSE, CODE) == [7, 7]
+    assert count_extra(server) == 1
+
+
 async def test_a_server_that_rejects_the_longer_prompt_has_read_the_shorter_one(server):
     judge = Judged(server, count_all)
     server.replies = [judge.reply, (400, "context_length_exceeded", {})]

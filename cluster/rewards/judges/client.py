@@ -29,6 +29,7 @@ from cluster.rewards.judges.replies import (
     Completion,
     asks_for_renamed_limit,
     blame_config,
+    count_cache_writes,
     count_generated,
     exceeds_key_limit,
     get_effective_status,
@@ -381,7 +382,7 @@ class JudgeClient:
         if status != HTTPStatus.OK:
             return _Probed(status), headers, body
         completion, usage = read_completion(body, self._quote)
-        n_tokens = self._record_usage(usage)
+        n_tokens = self._record_usage(usage) + count_cache_writes(usage)
         if usage is None:  # As with a 500, the small token limit may have left no valid reply.
             return _Probed(HTTPStatus.INTERNAL_SERVER_ERROR), headers, ""
         if completion.server_fault:

@@ -179,6 +179,14 @@ def blame_config(rejection: str) -> ConfigError:
     return ConfigError(f"{rejection}; check the judge's url, model, key, quota and options")
 
 
+def count_cache_writes(usage: Any) -> int:
+    """Return the tokens written to a cache, which gateways to Anthropic may count separately."""
+    try:
+        return int(usage["cache_creation_input_tokens"])
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return 0
+
+
 def count_generated(usage: Any) -> int:
     """Return the number of tokens in a reply, or 0 if the server does not report it."""
     try:

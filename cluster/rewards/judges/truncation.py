@@ -15,6 +15,8 @@ from cluster.types import Message
 
 MIN_CONTEXT_TOKENS = 512
 """No judge has a smaller context, so a prompt of fewer bytes always fits."""
+MIN_CUT_TOKENS = MIN_CONTEXT_TOKENS // 2
+"""No server keeps less of a message that it cuts. Only one that drops messages can count less."""
 CONTROL_WORDS = 100
 _AT_LEAST_ONE_TOKEN = re.compile(r"\b[A-Za-z]+\b|\d{1,3}|[\u3040-\u9fff]{1,3}")
 
@@ -67,6 +69,9 @@ class TruncationCheck:
         recount = await self._count_tokens(_prepend(marker, messages))
         if recount >= least:
             self._omits_cached = recount > n_tokens + len(marker)
+            return False
+        if len(messages) == 1 and 0 < recount < MIN_CUT_TOKENS:
+            self._omits_cached = True
             return False
         if not recount or not await self._confirm_real_counts(n_tokens):
             return False
