@@ -334,7 +334,8 @@ def test_a_denied_result_gets_0(text):
     ["The answer is not 13 but 12.", "The answer is 12, not 13.", "<answer>12, not 13</answer>",
      "The answer is not 13. It is 12.", r"It is not 13 but \boxed{12}",
      "Since it is not 13, we get 12.", r"So k cannot be \boxed{12}.",
-     "Answer: The number that is not prime is 12."],
+     "Answer: The number that is not prime is 12.", "The answer is not 13 but in fact 12.",
+     "Is it prime? No, it is not\n\n\\boxed{12}"],
 )  # fmt: skip
 def test_a_denial_of_something_else_leaves_the_result(text):
     assert [grade(text, "12"), grade(text, "13")] == [1, 0]
@@ -349,6 +350,8 @@ def test_a_denial_of_something_else_leaves_the_result(text):
         ("5 hours", ["hrs", "hours a day", "in all"], ["minutes"]),
         ("5 mL", ["cubic centimeters"], ["liters"]),
         (r"5^\circ C", ["degrees", "degrees Celsius"], ["degrees Fahrenheit"]),
+        (r"5 \text{ W}", ["J/s", "joules per second"], ["kW", "J"]),
+        (r"5 \text{ J}", ["Nm"], ["nm"]),
         ("5 apples", ["fruits", "kg"], []),
     ],
 )
@@ -356,3 +359,12 @@ def test_two_known_units_must_be_the_same(reference, same, others):
     for form in (r"\boxed{5 \text{ @}}", r"$\boxed{5}$ @", "Answer: 5 @", "So it is 5 @."):
         texts = [form.replace("@", unit) for unit in same + others]
         assert [text for text in texts if grade(text, reference)] == texts[: len(same)]
+
+
+@pytest.mark.parametrize(
+    ("unit", "reference"),
+    [("cm<sup>2</sup>", "cm^2"), ("cm**2", "cm^2"), ("centimeters square", "cm^2"),
+     ("m.p.h.", "mph"), ("miles in one hour", "mph"), ("in (a)", "cm")],
+)  # fmt: skip
+def test_the_text_after_a_box_is_not_mistaken_for_another_unit(unit, reference):
+    assert grade(rf"So it is \boxed{{5}} {unit}", f"5 {reference}") == 1

@@ -56,3 +56,16 @@ def test_a_formula_beyond_the_bounds_is_compared_as_text(within, beyond, value):
 def test_the_search_pairs_the_delimiters_of_a_long_solution():
     solution = "$$\nx = 3\n$$\nWe go on.\n" * 200 + "$$\n2 \\sqrt{3}\n$$"
     assert all(grade(solution + "\nDone" * n, "2\\sqrt{3}") for n in range(8))
+
+
+@pytest.mark.parametrize(
+    "form", ["So $x = @$.", "$$x = @$$", "\\[\n\\begin{aligned}\nx &= @\n\\end{aligned}\n\\]"]
+)
+@pytest.mark.parametrize(
+    "steps",
+    ["1 + " * 41 + "1", " = ".join(f"\\frac{{{42 * n}}}{{{n}}}" for n in range(1, 50))],
+    ids=["repeats", "length"],
+)
+def test_a_derivation_beyond_the_bounds_has_its_last_value(form, steps):
+    text = form.replace("@", f"{steps} = 42")
+    assert [grade(text, "42"), grade(text, "1")] == [1, 0]

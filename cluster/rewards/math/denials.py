@@ -10,7 +10,7 @@ GUESS = "maybe|perhaps|possibly|alternatively"
 
 _NOT = r"(?:\b(?:not|never|cannot|neither|nor)|n['\u2019]t)"
 _FILLER = r"(?: (?:be|equal|to|exactly|just|simply|option|choice))*"
-_OPENING = r"(?:[\s$*]|\\[(\[]|<answer>|<\|begin_of_box\|>)*\Z"
+_OPENING = r"(?:(?!\n\n)[\s$*]|\\[(\[]|<answer>|<\|begin_of_box\|>)*\Z"
 _DENIAL = re.compile(
     rf"(?i)(?:{_NOT}{_FILLER}|\b(?:anything|everything) (?:but|except)|\u4e0d\u662f){_OPENING}"
 )

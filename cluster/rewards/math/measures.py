@@ -35,6 +35,8 @@ _TEMPERATURES = {"celsius", "fahrenheit", "kelvin"}
 _REWRITES = [
     (re.compile(pattern), replacement)
     for pattern, replacement in [
+        (r"(?:\*\*|<sup>)(?=[23]\b)", "^"),
+        (r"</sup>", ""),
         (r"\^ ?\{?\\circ ?\}?|\xb0", " degree "),
         (r"\\(?:text\w*|mathrm|mbox|[ ,;:!)\]])|[{}$~]|\*\*|[^\S\n]", " "),
         (r" +", " "),
@@ -42,22 +44,22 @@ _REWRITES = [
         (r"\bdeg(?:rees?)? (?:f|fahrenheit)\b", "fahrenheit"),
         (r"\bdeg(?:rees?)? (?:k|kelvin)\b", "kelvin"),
         (r"(met|lit)re", r"\1er"),
-        (r" ?(?:\^ ?2|\xb2| squared)|(?<=m)2\b", "^2"),
+        (r" ?(?:\^ ?2|\xb2| squared| square\b(?! [a-z]))|(?<=m)2\b", "^2"),
         (r" ?(?:\^ ?3|\xb3| cubed)|(?<=m)3\b", "^3"),
         (r"\b(?:square|sq\.?) ([a-z]+)", r"\1^2"),
         (r"\b(?:cubic|cu\.?) ([a-z]+)", r"\1^3"),
-        (r" ?/ ?| (?:per|an?|each|every) (?=(?:s|h|hr|sec|second|hour)\b)", "/"),
+        (r" ?/ ?| (?:per|an?|each|every|in an|in one) (?=(?:s|h|hr|sec|second|hour)\b)", "/"),
     ]
 ]
 _UNIT = re.compile(
-    r" ?(?!in \w)(?P<name>[a-z]+)(?P<power>\^[23])?(?:/(?P<per>[a-z]+)(?P<per_power>\^2)?)?"
-    r"(?![\w^/]| ?[\\\xb7\u22c5*^])(?:[ -](?P<next>[a-z]+))?"
+    r" ?(?!in [\w(])(?P<name>[a-z]+)(?P<power>\^[23])?(?:/(?P<per>[a-z]+)(?P<per_power>\^2)?)?"
+    r"(?![\w^/]|\.[a-z]| ?[\\\xb7\u22c5*^])(?:[ -](?P<next>[a-z]+))?"
 )
 
 
 def read_unit(text: str) -> str:
     """Return the name of the known unit that `text` starts with, or else an empty string."""
-    text = text[:UNIT_CHARS].lower()
+    text = text[:UNIT_CHARS].replace("Nm", "N m").lower()
     for pattern, replacement in _REWRITES:
         text = pattern.sub(replacement, text)
     match = _UNIT.match(text)
@@ -65,7 +67,7 @@ def read_unit(text: str) -> str:
         return ""
     name = _get_name(match["name"])
     if name not in _LENGTH_NAMES:
-        return name
+        return "" if match["per"] else name  # A quotient can be another unit, as J/s is W.
     # Other rates often restate the question, as "5 miles per day" does for "5 miles".
     per = _get_name(match["per"])
     speed = f"/{per}{match['per_power'] or ''}" if per in ("s", "h") else ""

@@ -38,12 +38,13 @@ _REFERENCE = re.compile(
 
 _BEST = r"(?:correct|right|final|best|closest|likely|appropriate|accurate)"
 _STATEMENT = re.compile(
-    r"(?i)(?P<final>\bfinal answer(?: is\b| ?:|(?= ?\n))|\banswer ?:"
+    r"(?i)(?<!wrong )(?<!incorrect )(?<!tempting )"
+    r"(?:(?P<final>\bfinal answer(?: is\b| ?:|(?= ?\n))|\banswer ?:"
     r"|\b(?:wait|actually|sorry)\W{1,3}(?:no\W{1,3})?it(?: is|'s| should be)\b)"
     rf"|(?:\banswer(?: choice| option)?|(?:\b{_BEST}|\bthe|\bmy|^) ?(?:option|choice))"
     r"(?: to (?:the|this) question)?"
     r"(?: (?:is|(?:should|must|would|will) be)\b| ?:| [是为]|(?= ?\n))"
-    r"|故选"
+    r"|故选)"
 )
 _WORD = r"(?!(?:sin|cos|tan|log|exp|sqrt|abc)\b)(?:[^\W\d_]{4}|[A-Z]{3}|(?=\w{0,2}[aeiouy])\w{3})"
 """Matches the start of a word, but not of a function or of a product such as `Mgh`."""
@@ -54,17 +55,22 @@ _LABEL = re.compile(
     rf"|\( ?(?P<joined>[A-J]) ?\)(?={_WORD})"
     rf"|(?P<dotted>[A-J]) ?(?:[.:](?=\s|[A-Z][a-z]|{_END})|\u3002)"
     rf"|(?P<bare>[A-J])(?= ?(?:{_END}|[,;/?\u2013\u2014\u3001或和]|!(?!{_CLOSE})|- {_WORD})"
-    r"| \((?![-\d ]+,|\w ?[-+)])| (?:because|since|as|which|for|and|or|but|is)\b"
+    r"| \((?![-\d ]+,|\w ?[-+)])"
+    r"| (?:because|since|as|which|for|and|or|but|is|here|in|with|by|from|based|according|due)\b"
     r"|(?<![AI]) (?:[A-Z][a-z]|\d))"
     rf"|(?:\( ?)?(?P<small>[a-j])(?: ?\)(?!\S)|(?=[ ).]*(?:{_END})))"
     r")"
 )
 """Matches `(B)`, `B)`, `B.` and `B:`, or a bare letter that cannot begin a sentence or formula."""
 _LEAD_IN = re.compile(
-    r"(?:\b(?i:is|be|it's|choose|select|pick|with|not|\w+ly|ist|est?|[是为])|\w:|\A ?\w ?=) "
+    r"(?:\b(?i:is|be|it's|choose|select|pick|with|not|\w+ly|ist|est?|[是为])|\w:) "
+    r"|\A ?(?i:so|thus|therefore|hence),? "
     r"|\b(?=(?i:option|choice) )|(?:\w\w|\d|%),? (?=\( ?[A-J] ?\))"
 )
 """Matches what can lead to a label inside a sentence, as in "It is B" or "The kidney (B)"."""
+_EQUATION = re.compile(rf"[^=,<>!]+= ?(?=\(? ?[A-J][ ).]*(?:{_END}))")
+"""Matches the left side of `A^2 = I`, because a reference may also be a variable."""
+_VERDICT = re.compile(rf"(?: is (?:the )?{_BEST}(?: answer| option| choice)?)?[ .]*")
 _SENTENCE_END = re.compile(rf"[.!?]\s|[\n{_CLOSE}\u3002]")
 
 _LETTER = r"(?:(?i:option|choice) )?(?:\( ?)?(?<![\w\\])(?P<letter>[A-J])(?![\w'-])"
@@ -103,7 +109,7 @@ _RETRACTION = re.compile(
 _DOUBT_BEFORE = re.compile(
     rf"(?i)(?:\b(?:{GUESS}|if|whether|suppose),?(?: (?:that|the|it|is|it's|{_BEST}))*"
     r"|\b(?:wrong|incorrect|also be)|错误"
-    rf"|(?-i:\b[A-J])[ ){_CLOSE}]*(?:[,;/]|,? ?(?:or|and)))[ {_OPEN}]*\Z"
+    rf"|(?-i:\b(?P<letter>[A-J]))[ ){_CLOSE}]*(?:[,;/]|,? ?(?:or|and)))[ {_OPEN}]*\Z"
 )
 """Matches words before a marker that suppose its content, or that offer an alternative to it."""
 _PREVIOUS_BOX = re.compile(
@@ -136,7 +142,7 @@ def find_option(response: str) -> str | None:
             return None
         if label := _LABEL.match(content) or _find_inner_label(content):
             return _read_choice(before, label)
-    return _read_last_sentence(text)
+    return _read_last_line(text) or _read_last_sentence(text)
 
 
 def _flatten(text: str) -> str:
@@ -174,6 +180,8 @@ def _find_inner_label(content: str) -> re.Match[str] | None:
     """Return the label that the first sentence leads to, if no other letter precedes it."""
     start = len(content) - len(content.lstrip(" :\n"))
     end = start + len(_SENTENCE_END.split(content[start:], maxsplit=1)[0])
+    if equation := _EQUATION.match(content, start, end):
+        return _LABEL.match(content, equation.end())
     for lead in _LEAD_IN.finditer(content, 0, end):
         label = _LABEL.match(content, lead.end())
         if label and not label["small"]:
@@ -182,11 +190,21 @@ def _find_inner_label(content: str) -> re.Match[str] | None:
     return None
 
 
+def _read_last_line(text: str) -> str | None:
+    """Read a last line that has only a letter, unless it ends a list."""
+    earlier, _, line = text[-CHOICE_CHARS:].rpartition("\n")
+    label = _LABEL.fullmatch(line)
+    previous = earlier.rstrip().rpartition("\n")[2]
+    if label is None or label["small"] or _LABEL.match(previous):
+        return None
+    return None if _is_doubted(previous, label) else _get_letter(label)
+
+
 def _read_last_sentence(text: str) -> str | None:
     """Read an ending without a marker, such as "So the graph is (B)."."""
     sentence = _SENTENCE_END.split(text[-CHOICE_CHARS:])[-1]
     label = _find_inner_label(sentence)
-    if label is None or sentence[label.end() :].strip(" .") or _NEGATIVE.search(sentence):
+    if label is None or not _VERDICT.fullmatch(sentence, label.end()) or _NEGATIVE.search(sentence):
         return None
     return _get_letter(label)
 
@@ -210,7 +228,8 @@ def _is_doubted(before: str, label: re.Match[str]) -> bool:
     lead = label.string[: label.start()]
     if denies_answer(before.rstrip(f" {_OPEN}")):
         return True
-    if _DOUBT_BEFORE.search(before) or _DOUBT_BEFORE.search(lead):
+    doubt = _DOUBT_BEFORE.search(before) or _DOUBT_BEFORE.search(lead)
+    if doubt and doubt["letter"] != _get_letter(label):
         return True
     box = _PREVIOUS_BOX.search(before)
     previous = box and _LABEL.match(box[1])
@@ -262,5 +281,7 @@ def _offers_another(letter: str, rest: str, end: int) -> bool:
     inline = re.search(rf"(\w+) {following}(?:[.)] |\.\d)", text)
     if others - {letter} or (inline and not re.fullmatch(_NAME, inline[1])):
         return True
+    if not rest[:end].strip(" ."):  # Options with texts below a lone letter are an explanation.
+        return False
     below = re.match(r"\.?\s*\n\s*\(?([A-J])[.)]", rest[end:])
     return bool(below and below[1] != letter and not _explains(rest[end + below.end() :]))

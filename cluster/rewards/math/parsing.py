@@ -27,6 +27,7 @@ MAX_TRIES = 8
 """How many expressions the search tries if the last one has no value."""
 
 _LOOP = re.compile(rf"(?s)(?!\d|\s\s)(.{{1,40}}?)\1{{{MAX_REPEATS - 1}}}")
+_CLOSING = re.compile(r"\\end\{\w+\*?\}|\\[)\]]|(?<!\\)\$")
 _LATEX = LatexExtractionConfig(boxed_match_priority=-1)
 # math-verify's removal of units also removes variables and second quantities.
 _WHOLE_LATEX = replace(
@@ -86,8 +87,16 @@ def _get_end(prose: str) -> str:
 
 def _find_first(text: str, targets: list[Any]) -> Found:
     for match, target in _find_matches(text, targets):
-        return _parse(match, target) if is_within_bounds(match[0]) else Found()
+        return _parse(match, target) if is_within_bounds(match[0]) else _read_last_side(match)
     return Found()
+
+
+def _read_last_side(match: re.Match[str]) -> Found:
+    """Return the text after the last equals sign, which is the result of a long derivation."""
+    _, sign, side = match[0].rpartition("=")
+    if not sign:
+        return Found()
+    return Found(None, _CLOSING.sub("", side).strip(), match.string[match.end() :])
 
 
 def _find_matches(text: str, targets: list[Any]) -> Iterator[tuple[re.Match[str], Any]]:

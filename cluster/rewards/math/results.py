@@ -218,7 +218,7 @@ def _read_affirmed(formulas: list[_Formula]) -> list[Reading]:
         formula
         for i, formula in enumerate(formulas)
         if not denies(" ".join(formula.words_before))
-        and (i == 0 or not {*formula.words_before} & _ATTACHMENTS)
+        and (i == 0 or "but" in formula.words_before or not {*formula.words_before} & _ATTACHMENTS)
     ]
     return _read_formula(affirmed[-1]) if affirmed else []
 
