@@ -337,7 +337,7 @@ def merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, A
 
 
 def load_yaml(text: str | bytes) -> Any:
-    """Parse YAML and reject duplicate keys.
+    """Parse YAML, and reject duplicate keys and excessive nesting.
 
     As in YAML 1.2, only `true` and `false` are booleans, because `no` is a valid choice of some
     settings. `010` and `1:30` stay strings instead of becoming 8 and 90. Pydantic converts strings
@@ -346,6 +346,7 @@ def load_yaml(text: str | bytes) -> Any:
     import yaml
 
     from cluster.config.untyped_values import resolve_untyped_values
+    from cluster.config.yaml_depth import check_depth
 
     class Loader(yaml.SafeLoader):
         yaml_implicit_resolvers = {  # noqa: RUF012
@@ -374,6 +375,7 @@ def load_yaml(text: str | bytes) -> Any:
     Loader.add_implicit_resolver("tag:yaml.org,2002:bool", booleans, list("tTfF"))
     integers = re.compile("[-+]?(?:0|[1-9][0-9_]*)$")
     Loader.add_implicit_resolver("tag:yaml.org,2002:int", integers, list("-+0123456789"))
+    check_depth(text)
     return yaml.load(text, Loader)
 
 

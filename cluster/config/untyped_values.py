@@ -15,24 +15,20 @@ _EXPONENT = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)[eE][-+]?\d+")
 _BOOLEAN_WORD = re.compile(r"(?i)yes|no|on|off")
 
 
-def resolve_untyped_values(
-    node: yaml.Node, path: str = "", parents: tuple[yaml.Node, ...] = ()
-) -> None:
+def resolve_untyped_values(node: yaml.Node, path: str = "") -> None:
     """Tag the numbers in a document's untyped settings. `path` is empty outside of those.
 
     Raises:
         yaml.YAMLError: A value there may mean a boolean or a text.
     """
-    if node in parents:  # An alias can refer to its own parent.
-        return
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             is_untyped = path or key.value in UNTYPED_SETTINGS
             inner = f"{path}.{key.value}".lstrip(".") if is_untyped else ""
-            resolve_untyped_values(value, inner, (*parents, node))
+            resolve_untyped_values(value, inner)
     elif isinstance(node, yaml.SequenceNode):
         for value in node.value:
-            resolve_untyped_values(value, path, (*parents, node))
+            resolve_untyped_values(value, path)
     elif path and isinstance(node, yaml.ScalarNode) and not node.style:
         _resolve_text(node, path)
 

@@ -37,7 +37,10 @@ def parse_step(text: str) -> TransformConfig:
     """
     import yaml
 
+    from cluster.config.yaml_depth import check_depth
+
     try:
+        check_depth(text)
         value = yaml.safe_load(text)
     except yaml.YAMLError as error:
         raise ConfigError(f"cannot parse the transform {text!r} as YAML: {error}") from None

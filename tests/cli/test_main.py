@@ -27,6 +27,7 @@ for name in COMMANDS:
     assert not {"torch", "transformers", "ray"} & sys.modules.keys(), name
 """
 ROW = json.dumps({"prompt": "Où?", "responses": ["là", "no"], "rewards": [2, 1]})
+ALIAS_CHAIN = "a0: &a0 []\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}]\n" for n in range(2000))
 
 
 def test_help_explains_every_command_and_loads_neither_torch_nor_ray():
@@ -114,6 +115,10 @@ USAGE_ERRORS = [
     ("train --preset tiny --texts FILE", DIALOGUE, "1000"),
     ("train --train nowhere.jsonl", "", "nowhere.jsonl"),
     ("train FILE", "- 1", "key: value"),
+    ("train FILE", f"lora: {'[' * 2000}{']' * 2000}", "line 1: lists and mappings nest more than"),
+    ("train FILE", ALIAS_CHAIN, "line 64: lists and mappings nest more than 64 levels"),
+    ("serve FILE --check", "rewards: &all {one: *all}", "line 1: an alias is inside its own"),
+    ("score FILE --model tiny --adapters '&all {one: *all}'", ROW, "an alias is inside its own"),
     ("train FILE", "# für später", "line 1 is not UTF-8; save the file as UTF-8"),
     ("train FILE", "lr: 1.0e-6\nepochs: 2\nlr: 1.0e-5", "line 3: duplicate key 'lr'"),
     ("train FILE", "learning_rate: 1.0e-5", "known keys: model, revision"),

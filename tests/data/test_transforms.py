@@ -59,7 +59,7 @@ def test_invalid_rewards_and_parameters_are_rejected(error, name, parameters, re
         apply_step(TransformConfig(name, parameters), rewards)
 
 
-@pytest.mark.parametrize("text", ["{name: clip", "no", "{nam: clip}"])
+@pytest.mark.parametrize("text", ["{name: clip", "no", "{nam: clip}", "[" * 999, "&a [*a]"])
 def test_text_that_names_no_transform_is_rejected(text):
     with pytest.raises(ConfigError):
         parse_step(text)

@@ -18,6 +18,7 @@ import torch
 import yaml
 from torch import nn
 
+from cluster.config.yaml_depth import check_depth
 from cluster.errors import ConfigError
 from cluster.rlhf.config import TrainerConfig
 
@@ -32,7 +33,9 @@ def read_launch_file(trainer: TrainerConfig) -> dict[str, Any]:
     if not path.is_file():
         raise ConfigError(f"trainer.accelerate: file {path} not found; {_CREATE}")
     with suppress(yaml.YAMLError, UnicodeError):
-        if isinstance(settings := yaml.safe_load(path.read_text()), dict):
+        text = path.read_text()
+        check_depth(text)
+        if isinstance(settings := yaml.safe_load(text), dict):
             return settings
     raise ConfigError(f"trainer.accelerate: {path} is not a YAML mapping; {_CREATE}")
 
