@@ -96,7 +96,8 @@ def run_transformers_forward(module: Any, chats: Sequence[Encoding]) -> Referenc
     """Run each conversation alone through the model's Transformers forward pass.
 
     Raises:
-        ModelRefused: The reward is not the linear head applied to the last hidden state.
+        ModelRefused: The reward is not finite, or is not the linear head applied to the last
+            hidden state.
     """
     hidden: list[Tensor] = []
     rewards = []
@@ -114,6 +115,12 @@ def run_transformers_forward(module: Any, chats: Sequence[Encoding]) -> Referenc
     finally:
         hook.remove()
     outputs = ReferenceOutputs(torch.stack(hidden).float(), torch.stack(rewards).float())
+    if not (outputs.rewards_N.isfinite().all() and outputs.hidden_ND.isfinite().all()):
+        raise ModelRefused(
+            "the model's output is not finite (NaN or infinity) for the test conversations; check "
+            "that its weights and those of its adapter are finite, or set `dtype: float32` to "
+            "avoid an overflow"
+        )
     head_N = module.score(torch.stack(hidden))[:, 0].float()
     if rewards_differ(outputs.rewards_N - head_N, outputs, module):
         raise ModelRefused(

@@ -118,7 +118,13 @@ def add_layer(folder):
     edit_weights(folder, change, WEIGHTS)
 
 
+def fill_with_nan(weights):
+    for tensor in weights.values():
+        tensor.fill_(torch.nan)
+
+
 INVALID_ADAPTERS = {
+    "output is not finite": partial(edit_weights, change=fill_with_nan, file=WEIGHTS),
     "nowhere/at-all": partial(set_base, name="nowhere/at-all"),
     "does not name its base model": partial(set_base, name=None),
     "adapter_config.json is not a JSON object": (
