@@ -177,6 +177,7 @@ def _load_kernel(dtype: torch.dtype) -> ctypes.CDLL | None:
 
 
 @torch.inference_mode()
+@torch.autocast("cpu", enabled=False)  # The first use of the kernel may be in mixed precision.
 def _matches_torch(library: ctypes.CDLL, dtype: torch.dtype) -> bool:
     """Compare the kernel with torch on two responses to one prompt and an unrelated sequence."""
     rng = np.random.default_rng(0)
