@@ -13,6 +13,7 @@ import click
 from cluster.cli.bench_tables import VIEWS
 from cluster.cli.terminal import table_console, text_console
 from cluster.data.files.jsonl import write_json
+from cluster.data.files.outputs import check_outputs
 from cluster.engine.threads import limit_torch_threads
 from cluster.lab.bench.shapes import SHAPES
 from cluster.lab.bench.workloads import DEFAULT, Workload
@@ -22,10 +23,17 @@ HOP_REQUESTS = 40
 SHAPE_WORKLOADS: tuple[Workload, ...] = ("grouped", "ungrouped")
 """The workloads of `bench engine --shape`."""
 
+
+def _check_output(ctx: click.Context, param: click.Parameter, path: Path | None) -> Path | None:
+    check_outputs([path])
+    return path
+
+
 json_option = click.option(
     "--json",
     "json_file",
     type=click.Path(dir_okay=False, path_type=Path),
+    callback=_check_output,
     help="Also write the results to this JSON file.",
 )
 
@@ -214,6 +222,7 @@ def engine(
     from cluster.lab.bench.families import FamilyOptions, bench_family
     from cluster.lab.bench.heads import ROUNDS, bench_heads
 
+    check_outputs([json_file], [texts])
     if (heads or adapters) and (gpu or vllm or names or only):
         raise click.UsageError(
             "--heads and --adapters cannot be combined with --count, --only, --vllm or --workload"
@@ -389,6 +398,7 @@ def cluster(
 @click.option(
     "--curve",
     type=click.Path(dir_okay=False, path_type=Path),
+    callback=_check_output,
     help="Train with reward-cluster and with TRL on the same batches, and plot both loss curves to "
     "this image file.",
 )

@@ -33,6 +33,7 @@ from cluster.cli.options import (
 from cluster.cli.terminal import TokenProgress, count_rows, count_rows_for_progress
 from cluster.config.model_choice import require_model
 from cluster.data.files.groups import Rejects
+from cluster.data.files.outputs import check_outputs
 from cluster.offline.runs import Progress, logged
 from cluster.offline.selection import (
     Candidates,
@@ -260,15 +261,15 @@ def annotate(
         )
     if app is None:
         require_model(config.model)
-    echo(f"annotate: writing the rows to {out} and the log to {out}.log", err=True)
+    log = out.with_name(f"{out.name}.log")
+    rejects = resolve_rejects_path(out, rejects)
+    check_outputs([out, rejects, log, histogram], [source], config)
+    echo(f"annotate: writing the rows to {out} and the log to {log}", err=True)
     from cluster.data.transforms import parse_step
     from cluster.offline.annotate import LoneRowsWarning, annotate_file
 
-    log = out.with_name(f"{out.name}.log")
     n_rows = count_rows(source)
     say = logged(partial(echo, err=True), log)
-    if out.is_file() and not out.with_name(f"{out.name}.parts").exists():
-        say(f"{out} already exists; all rows will be scored again to replace it")
     on_terminal = sys.stderr.isatty()  # a terminal shows a progress bar instead
     rows = Progress(logged(lambda _: None, log) if on_terminal else say, "scored row", n_rows)
 
@@ -292,7 +293,7 @@ def annotate(
             columns=columns,
             app=app,
             patience_s=patience_s,
-            rejects=resolve_rejects_path(out, rejects),
+            rejects=rejects,
             strict=strict,
             engines=engines,
             address=address,

@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 import click
 
+from cluster.data.files.outputs import check_outputs
 from cluster.types import Numerics
 
 NO_GPU_STATUS = 3
@@ -79,6 +80,7 @@ def gpu_check(out: Path, vllm: str | None, **options: Any) -> None:
     """
     from cluster.lab.gpu_check.run import Options, explain_missing_device, run_checks
 
+    check_outputs([out])
     if problem := explain_missing_device(options["device"]):
         click.echo(f"gpu-check: {problem}", err=True)
         sys.exit(NO_GPU_STATUS)

@@ -27,6 +27,7 @@ def report(folder: Path, out: Path | None) -> None:
     Exit status: 0 if the page was written, even if some files are damaged; 2 otherwise.
     """
     from cluster.data.files.jsonl import atomic_file
+    from cluster.data.files.outputs import check_outputs
     from cluster.offline.report.content import read_report
     from cluster.offline.report.page import render_page
     from cluster.offline.report.text import summarize_report
@@ -35,12 +36,14 @@ def report(folder: Path, out: Path | None) -> None:
     wait_for_ending_jobs()
     if not folder.is_dir():
         raise ConfigError(f"{folder} does not exist; name the `recording.folder` of a job")
+    out = out or folder / "report.html"
+    hidden_files = filter(Path.is_file, folder.rglob(".*"))  # The histories are among them.
+    check_outputs([out], [folder, *hidden_files])
     content = read_report(folder)
     for line in summarize_report(content):
         echo(escape_controls(line))
-    out = out or folder / "report.html"
     try:
-        with atomic_file(out) as file:
+        with atomic_file(out, mode=0o600) as file:
             file.write(render_page(content).encode())
     except OSError as error:
         raise ConfigError(f"cannot write {out}: {error.strerror}; choose another --out") from None

@@ -23,6 +23,7 @@ from cluster.cli.options import (
 )
 from cluster.cli.terminal import TokenProgress, count_rows_for_progress
 from cluster.data.files.jsonl import STDIO
+from cluster.data.files.outputs import check_outputs
 
 
 @click.command(cls=SettingsCommand)
@@ -88,7 +89,9 @@ def rescore(
     can_plot = find_spec("matplotlib") is not None  # The client does not depend on it.
     if plot is not None and not can_plot:
         raise click.UsageError("--plot needs matplotlib; install it, or remove --plot")
+    plot = plot or (None if out == STDIO or not can_plot else out.with_name(f"{out.name}.png"))
     config = prepare_local_engine(**options) if service is None else None
+    check_outputs([out, plot], [source], config)
     from cluster.offline.second_opinion import rescore_file
 
     with TokenProgress(count_rows_for_progress(source)) as progress:
@@ -109,7 +112,6 @@ def rescore(
         )
     for line in [*opinion.lines(), *opinion.effects]:
         echo(line, err=out == STDIO)
-    plot = plot or (None if out == STDIO or not can_plot else out.with_name(f"{out.name}.png"))
     if plot is not None:
         opinion.table.draw(plot, by or "stored reward", opinion.other)
         echo(f"The plot is in {plot}.", err=out == STDIO)

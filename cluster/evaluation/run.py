@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from cluster.config import EngineConfig
 from cluster.data.files.jsonl import output_lock
+from cluster.data.files.outputs import check_outputs
 from cluster.data.files.reader import FIRST_ROWS
 from cluster.errors import ConfigError, InvalidInput
 from cluster.evaluation import bootstrap
@@ -39,7 +40,7 @@ from cluster.evaluation.style_bias import StyleReport, measure_style_bias
 from cluster.evaluation.suite import Judged, LeftOut, Refusal, Suite, SuiteReport, Verdict
 from cluster.evaluation.suites import AUTO, detect_suite, make_suite
 from cluster.offline.identity import pin_scorer
-from cluster.offline.manifest import MUTABLE_ENGINE_KEYS, claim
+from cluster.offline.manifest import MUTABLE_ENGINE_KEYS, NAME, claim
 from cluster.offline.scorers import (
     describe_service,
     get_service_settings,
@@ -164,7 +165,8 @@ def evaluate(
 
     Raises:
         InvalidInput: If no row can be evaluated, or if `strict` is set and any row fails.
-        ConfigError: If `models` is empty or has duplicates, or `out` holds a different evaluation.
+        ConfigError: If `models` is empty or has duplicates, `out` holds a different evaluation, or
+            a file of the results would replace one of `data`.
     """
     sources = [str(one) for one in ([data] if isinstance(data, str | Path) else data)]
     evaluated_models = [_to_evaluated_model(one) for one in models]
@@ -183,6 +185,7 @@ def evaluate(
     report_format = REPORT_FORMAT
     with ExitStack() as stack:
         if out is not None:
+            check_outputs(_list_outputs(out, names), [*sources, *chosen.sources])
             stack.enter_context(output_lock(out))
             report_format = _read_version(out, "report_format") or REPORT_FORMAT
             claim(out, made_from | {"report_format": report_format})
@@ -209,6 +212,12 @@ def evaluate(
         tuple(find_duplicate_files(sources)),
         report_format,
     )
+
+
+def _list_outputs(out: Path, names: Sequence[str]) -> list[Path]:
+    """Return the files that an evaluation of the models `names` and its report write."""
+    results = [_choose_model_folder(out, name) / RESULTS_FILE for name in names]
+    return [out / NAME, out / "report.json", out / "report.png", *results]
 
 
 def _to_evaluated_model(model: str | EngineConfig | EvaluatedModel) -> EvaluatedModel:

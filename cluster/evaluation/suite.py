@@ -31,12 +31,14 @@ class Suite(ABC):
         title: The name in reports.
         sizes: The number of items in each subset of the published benchmark.
         score_name: The benchmark's name for its main score.
+        sources: The data that the suite reads in addition to what it is given.
     """
 
     name: ClassVar[str]
     title: ClassVar[str]
     sizes: ClassVar[Mapping[str, int]] = {}
     score_name: ClassVar[str] = "accuracy"
+    sources: Sequence[str] = ()
 
     @abstractmethod
     def recognises(self, row: Mapping[str, Any]) -> bool:

@@ -28,7 +28,8 @@ from typing import Any
 from cluster.config import EngineConfig, TransformConfig
 from cluster.data.files.formats import Columns
 from cluster.data.files.input_files import STDIN, InputDigest, find_input
-from cluster.data.files.jsonl import check_writable, output_lock, row_writer
+from cluster.data.files.jsonl import output_lock, row_writer
+from cluster.data.files.outputs import check_outputs
 from cluster.data.files.reader import usable_rows
 from cluster.data.files.scored_columns import read_record
 from cluster.data.transforms import check, uses_groups
@@ -192,12 +193,12 @@ def annotate_file(
 
     Raises:
         ConfigError: If another process is writing `out`, its shards come from other data, settings
-            or weights, or the config is invalid.
+            or weights, an output is an input file or a file of a model, or the config is invalid.
         InvalidInput: If the source cannot be read.
         NotReady: If the service does not respond, or the Ray that this process started dies.
     """
     check(transforms)
-    check_writable(out)
+    check_outputs([out, rejects], [source], config)
     folder = out.with_name(f"{out.name}.parts")
     if source != STDIN:
         usable_rows(source, lambda row: parse_row(row, columns, groups))

@@ -14,12 +14,9 @@ from typing import Any, NamedTuple
 
 from cluster.config import EngineConfig
 from cluster.data.files.formats import Columns, ask_of
-from cluster.data.files.jsonl import (
-    check_writable,
-    row_writer,
-    to_json_line,
-)
+from cluster.data.files.jsonl import row_writer, to_json_line
 from cluster.data.files.logged_reasoning import restore_opening_tags
+from cluster.data.files.outputs import check_outputs
 from cluster.data.files.reader import usable_rows
 from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.results import Scorer, raise_retryable
@@ -162,12 +159,13 @@ def score_file(
 
     Raises:
         InvalidInput: If the source cannot be read or no adapter has that name.
-        ConfigError: If the arguments conflict, or the service changes its model during the run.
+        ConfigError: If the arguments conflict, `out` is an input file or a file of a model, or the
+            service changes its model during the run.
         ModelRefused: If the model cannot be used.
         NotReady: If the service scores nothing. No file is written after any of these errors.
     """
     check_backend(config, app, url, fields)
-    check_writable(out)
+    check_outputs([out], [source], config)
     rows = restore_opening_tags(usable_rows(source, lambda row: ask_of(row, columns)))
 
     def count(n_tokens: int) -> None:

@@ -21,8 +21,9 @@ from cluster.data.fields import get_named_column
 from cluster.data.files.columns import NAMES, Columns, column, normalize_name
 from cluster.data.files.formats import RowQuery, ask_of
 from cluster.data.files.groups import check_reward, read_rewards
-from cluster.data.files.jsonl import BrokenRow, Row, check_writable, row_writer, to_json_line
+from cluster.data.files.jsonl import BrokenRow, Row, row_writer, to_json_line
 from cluster.data.files.logged_reasoning import restore_opening_tags
+from cluster.data.files.outputs import check_outputs
 from cluster.data.files.reader import usable_rows
 from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.files.row_reports import make_report
@@ -125,7 +126,7 @@ def rescore_file(
     of the total. `score_file` documents the other arguments and the errors.
     """
     check_backend(config, app, url, fields)
-    check_writable(out)
+    check_outputs([out], [source], config)
     parse = partial(_parse_row, by=by, columns=columns, names=fields)
     rows = restore_opening_tags(usable_rows(source, parse))
     scorer = open_scorer(config, app, url, api_key, patience_s, adapter, on_tokens)

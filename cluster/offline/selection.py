@@ -16,7 +16,8 @@ from cluster.data.files.columns import Columns
 from cluster.data.files.groups import Reject, Rejects, ResponseGroup, read_groups
 from cluster.data.files.jsonl import row_writer, to_json_line
 from cluster.data.files.merged_groups import read_merged_groups
-from cluster.errors import ConfigError, InvalidInput
+from cluster.data.files.outputs import check_outputs
+from cluster.errors import InvalidInput
 from cluster.offline.best_of_n import Candidates as Candidates
 from cluster.offline.best_of_n import Picked as Picked
 from cluster.offline.best_of_n import Selector as Selector
@@ -132,16 +133,16 @@ def best_of_n_file(
         The numbers of rows and responses, and the sums of their rewards.
 
     Raises:
-        ConfigError: If `out` is the input file.
+        ConfigError: If an output is an input file, or a file of a model.
         InvalidInput: If nothing is selected, or at the first invalid row if `rejects` is strict.
             With `groups` or a selector other than `TopK`, rewards are compared across rows, so
             files of different scoring versions are rejected too.
     """
-    _check_not_input(source, out)
+    rejects = rejects or Rejects(None)
+    check_outputs([out, rejects.path], [source])
     if groups is not None or not isinstance(selector, TopK | None):
         require_one_scoring_version(source)
     report = SelectionReport(unit=_name_unit(groups))
-    rejects = rejects or Rejects(None)
     with row_writer(out) as sink, rejects:
         rows = rejects.keep_valid(_read(source, by, groups, columns))
         counted = report.counted(rows, candidates or Candidates())
@@ -210,15 +211,15 @@ def dpo_pairs_file(
         The number of pairs, and the number of rows without a pair by reason.
 
     Raises:
-        ConfigError: If `out` is the input file.
+        ConfigError: If an output is an input file, or a file of a model.
         InvalidInput: If there is no pair, or at the first invalid row if `rejects` is strict.
             With `groups`, files of different scoring versions are rejected too.
     """
-    _check_not_input(source, out)
+    rejects = rejects or Rejects(None)
+    check_outputs([out, rejects.path], [source])
     if groups is not None:
         require_one_scoring_version(source)
     report = PairsReport(unit=_name_unit(groups))
-    rejects = rejects or Rejects(None)
     with row_writer(out) as sink, rejects:
         for group in rejects.keep_valid(_read(source, by, groups, columns)):
             pair = choose_pair(group, rule or PairRule())
@@ -244,14 +245,6 @@ def _read(
 
 def _name_unit(groups: str | None) -> str:
     return "row" if groups is None else "group"
-
-
-def _check_not_input(source: str, out: Path) -> None:
-    if out.is_file() and Path(source).is_file() and out.samefile(source):
-        raise ConfigError(
-            f"the output {out} is the input file, whose unselected responses would be lost; choose "
-            "another output"
-        )
 
 
 def _raise_empty(source: str, problem: str, counts: list[str], rejects: Rejects) -> None:

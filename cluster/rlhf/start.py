@@ -17,7 +17,8 @@ from cluster.data.transforms import check
 from cluster.engine.checkpoint import compute_revision, pin
 from cluster.errors import ConfigError, RewardError, TooLong
 from cluster.offline.identity import ScorerIdentity
-from cluster.offline.manifest import read_manifest
+from cluster.offline.manifest import finished, read_manifest
+from cluster.offline.run_folder import check_run_folder, list_checkpoints
 from cluster.offline.runs import Progress, Run, Say
 from cluster.offline.scorers import plan_record
 from cluster.offline.upgrades import (
@@ -58,6 +59,28 @@ def split_by_seed(config: C, name: str, seeds: Sequence[int]) -> list[C]:
         )
         for seed in seeds or (section.seed,)
     ]
+
+
+def check_out(config: PolicyRun, name: str, seeds: Sequence[int] = ()) -> None:
+    """Raise ConfigError if a run would replace its prompts, or a model that it did not write.
+
+    `name` and `seeds` are as in `split_by_seed`.
+    """
+    given = [config.prompts, getattr(config, "evaluation", None)]
+    sources = [source for source in given if source != GENERATED]
+    plot = f"{name}.png"
+    for run in split_by_seed(config, name, seeds):
+        folder = Path(run.out)
+        if name != "ppo":
+            is_own = "policy" in read_manifest(folder / name)
+            check_run_folder(folder, sources, is_own=is_own, files=[plot, "curve.json"])
+            continue
+        for each in [folder, folder / "control"] if getattr(config, "control", False) else [folder]:
+            is_own = "policy" in read_manifest(each)
+            # Once any run has finished there, `ppo` replaces the policy instead of renaming it.
+            policies = each.glob("policy") if finished(each) else ()
+            models = [*list_checkpoints(each), *policies]
+            check_run_folder(each, sources, is_own=is_own, files=[plot], models=models)
 
 
 def has_stages(folder: Path) -> bool:

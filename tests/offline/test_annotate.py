@@ -189,7 +189,7 @@ def test_a_folder_of_tables_gets_raw_and_transformed_rewards(local_workers, anno
     Path("tables/b.json").write_text(json.dumps(ROWS[5:8], indent=1))
     OUT.write_text("{}\n")
     options = ("--transform", "centre", "--transform", "{name: clip, parameters: {low: -0.1}}")
-    assert "out already exists" in annotate(*options, source="tables", status=0)
+    annotate(*options, source="tables", status=0)
     assert [row["prompt"] for row in read_lines(OUT)] == [row["prompt"] for row in ROWS[:8]]
     for row in read_lines(OUT):
         mean = sum(row["rewards"]) / len(row["rewards"])

@@ -31,6 +31,7 @@ from transformers import AutoTokenizer
 
 from cluster import Encoding, train_reward_model
 from cluster.cli import main
+from cluster.engine.attention import tiled
 from cluster.errors import ConfigError, InvalidInput, ModelRefused, NotFinite
 from cluster.rlhf.config import LoraSettings, TrainConfig
 from cluster.rlhf.training import pair_store, pairs, trainer
@@ -203,6 +204,25 @@ def test_bfloat16_rewards_are_subtracted_in_float32():
 def test_evaluation_uses_mixed_precision_too(config):
     mixed, exact = (train(config, out=p, mixed_precision=p, **ONLY_WARM_UP) for p in ("bf16", "no"))
     assert exact.rewards != mixed.rewards == pytest.approx(exact.rewards, abs=0.1)
+
+
+def test_the_attention_kernel_may_first_be_used_in_mixed_precision(config):
+    tiled._load_kernel.cache_clear()
+    run = train(config, model="tiny", mixed_precision="bf16", **ONLY_WARM_UP)
+    assert len(run.judged) == len(HELD_OUT)
+
+
+@pytest.mark.parametrize("evaluate_every", [None, 2])
+def test_a_failure_of_the_last_evaluation_costs_no_model(config, evaluate_every):
+    config = replace(config, max_steps=2, evaluate_every=evaluate_every)
+    failing = patch.object(trainer.Trainer, "score_pairs", side_effect=MemoryError)
+    with failing, pytest.raises(MemoryError):
+        train(config)
+    saved = Path(config.out, WEIGHTS).read_bytes()
+
+    resumed = train(config)
+    assert [row["step"] for row in resumed.log if "evaluation" in row] == [2]
+    assert Path(config.out, WEIGHTS).read_bytes() == saved
 
 
 # The data

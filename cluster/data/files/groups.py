@@ -304,7 +304,7 @@ class Rejects:
     def __init__(self, path: Path | None, strict: bool = False) -> None:
         self.n = 0
         self._n_skipped = 0
-        self._path = path
+        self.path = path
         self._strict = strict
         self._sink: TextIO | None = None
         self._stack = ExitStack()
@@ -319,7 +319,7 @@ class Rejects:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if error is None and self._path is not None and self._path.is_file():
+        if error is None and self.path is not None and self.path.is_file():
             self._open()
         self._stack.__exit__(kind, error, traceback)
 
@@ -337,7 +337,7 @@ class Rejects:
         """Return lines for the user that list the first invalid rows and name the rejects file."""
         more = self.n - len(self._shown)
         rest = [f"... and {more} more invalid rows"] if more else []
-        where = [f"invalid rows were written to {self._path}"] if self.n and self._path else []
+        where = [f"invalid rows were written to {self.path}"] if self.n and self.path else []
         return [*describe_skipped(self._n_skipped), *self._shown, *rest, *where]
 
     def _add(self, reject: Reject) -> None:
@@ -349,10 +349,10 @@ class Rejects:
         self.n += 1
         if self.n <= MAX_LISTED_REJECTS:
             self._shown.append(f"{line} [{reject.error.code}]")
-        if self._path is not None:
+        if self.path is not None:
             self._open().write(to_json_line(reject.as_row()))
 
     def _open(self) -> TextIO:
         if self._sink is None:
-            self._sink = self._stack.enter_context(row_writer(self._path))
+            self._sink = self._stack.enter_context(row_writer(self.path))
         return self._sink

@@ -117,13 +117,13 @@ class RewardBench(Suite):
 
     def __init__(self, tie_rule: TieRule = "ai2", prior: Sequence[str] = ()) -> None:
         self.tie_rule: TieRule = tie_rule
-        self._prior = tuple(map(str, prior))
+        self.sources = tuple(map(str, prior))
 
     def rows(self, data: Iterable[SourcedRow]) -> Iterable[SourcedRow]:
-        return chain(data, *map(_prior_rows, self._prior))
+        return chain(data, *map(_prior_rows, self.sources))
 
     def settings(self) -> dict[str, Any]:
-        return {"tie_rule": self.tie_rule, "prior": hash_sources(self._prior)}
+        return {"tie_rule": self.tie_rule, "prior": hash_sources(self.sources)}
 
     def recognises(self, row: Mapping[str, Any]) -> bool:
         return {"chosen", "rejected"} <= row.keys() and str(row.get("subset")) in SECTION_OF

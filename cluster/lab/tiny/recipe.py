@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from cluster.config import EngineConfig
+from cluster.data.files.outputs import list_model_files
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.engine import Engine
 from cluster.engine.model.model import PackedRewardModel
@@ -32,6 +33,8 @@ from cluster.lab.tiny.dialogues import Dialogue, read_dialogues
 from cluster.lab.tiny.model import MAX_TOKENS, build_untrained_model
 from cluster.lab.tiny.pretraining import PretrainingConfig, pretrain
 from cluster.lab.tiny.tokenizer import train_tokenizer
+from cluster.offline.manifest import claim, read_manifest
+from cluster.offline.run_folder import check_run_folder, list_checkpoints
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.toy_preferences import KINDS, GradedGroup, generated_groups, of_each
 from cluster.rlhf.training.model import load_starting_model
@@ -144,7 +147,11 @@ def train_tiny_model(
 
     Raises:
         InvalidInput: If `recipe.texts` has too few dialogues.
+        ConfigError: If `folder` holds a model that this function did not write.
     """
+    models = [*list_model_files(folder), *list_checkpoints(folder)]
+    is_own = "preset" in read_manifest(folder)
+    check_run_folder(folder, [recipe.texts], is_own=is_own, models=models)
     dialogues = read_dialogues(recipe.texts)
     log(
         f"Read {len(dialogues.training)} dialogues for training and {len(dialogues.held_out)} for "
@@ -169,6 +176,7 @@ def train_tiny_model(
             trainer = run_stage(
                 model, encoder, runs, config, lambda t: _add_evaluation(t, check, on_step, log), log
             )
+        claim(folder, {"preset": "tiny"})
         write_model(folder, lambda path: save_trained(trainer, tokenizer, path, torch.bfloat16))
         log(f"Saved the model to {folder}")
         judged = held_out(recipe.held_out_groups, recipe.held_out_dialogues)

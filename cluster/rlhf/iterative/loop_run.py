@@ -45,6 +45,7 @@ from cluster.rlhf.iterative.preflight import check_generator, check_policy, chec
 from cluster.rlhf.iterative.stages import Stage
 from cluster.rlhf.start import (
     PolicyReport,
+    check_out,
     check_prompts,
     prepare_run_inputs,
     restore_settings,
@@ -95,6 +96,7 @@ def launch(
             the plot and the entry in curve.json.
         algorithm: Creates the `Algorithm` from its config section and the whole config.
     """
+    check_out(config, name, seeds)
     check_training(split_by_seed(config, name, seeds), name)
     for source in (config.prompts, config.evaluation):
         check_prompts(source)

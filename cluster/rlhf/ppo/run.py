@@ -55,6 +55,7 @@ from cluster.rlhf.ppo.rollouts import Collector, Experience, export_weights
 from cluster.rlhf.sanity import warn_about_samples
 from cluster.rlhf.start import (
     PolicyReport,
+    check_out,
     check_prompts,
     prepare_run_inputs,
     restore_settings,
@@ -249,6 +250,7 @@ def run_ppo(
         RewardError: If too many responses of a step cannot be scored.
         NotReady: If the service makes no progress for `ppo.patience_s` seconds.
     """
+    check_out(config, "ppo")
     ppo = config.ppo
     if config.policy != GENERATED:
         ppo = choose_learning_rates(ppo, "ppo", read_manifest(Path(config.out)), say)
@@ -502,6 +504,7 @@ def train_ppo(
     Raises:
         ConfigError: If the config is invalid. See `run_ppo` for other errors.
     """
+    check_out(config, "ppo", seeds)
     check_prompts(config.prompts, config.ppo.prompts)
     check_fields(config.fields, app)
     config = restore_settings(config, "ppo", seeds, app, say)

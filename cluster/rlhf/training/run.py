@@ -20,6 +20,7 @@ import torch
 from cluster.config import EngineConfig
 from cluster.config.model_choice import require_model
 from cluster.data.files.input_files import find_input
+from cluster.data.files.outputs import list_model_files
 from cluster.engine.checkpoint import (
     InputFormat,
     compute_revision,
@@ -27,7 +28,9 @@ from cluster.engine.checkpoint import (
     resolve_custom_head,
     resolve_input_format,
 )
+from cluster.engine.checkpoint.model_files import locate
 from cluster.engine.checkpoint.revisions import LOCAL_REVISION_PREFIX
+from cluster.errors import ConfigError
 from cluster.offline.manifest import (
     NAME,
     claim,
@@ -35,6 +38,7 @@ from cluster.offline.manifest import (
     finished,
     read_manifest,
 )
+from cluster.offline.run_folder import CHECKPOINTS, check_run_folder, list_checkpoints
 from cluster.offline.runs import Checkpoints, Run, open_run
 from cluster.offline.upgrades import build_version_record, is_legacy, restore_commit
 from cluster.rlhf.config import TrainConfig
@@ -64,7 +68,7 @@ from cluster.rlhf.training.trainer import (
 from cluster.types import SCORING_VERSION
 
 Say = Callable[[str], None]
-CHECKPOINTS = "checkpoints"
+PLOT = "training.png"
 PAIRS = ".pairs"
 """Folder of the tokenized pairs, which exists until the run finishes."""
 CHANGEABLE_ON_RESUME = (
@@ -106,7 +110,8 @@ def train_reward_model(
         Every evaluation pair with the trained model's rewards for its two responses.
 
     Raises:
-        ConfigError: If the data cannot be trained on.
+        ConfigError: If the data cannot be trained on, or the run would replace an input or a model
+            that it did not write.
         ModelRefused: If the model cannot be loaded.
         NotFinite: If a step's loss or gradient is not finite. That step is not saved.
     """
@@ -116,6 +121,7 @@ def train_reward_model(
         on_step = say = _ignore
     check_pairs(config)
     require_model(config.model)
+    _check_out(config)
     with open_run(config.out, config.report_to, strict, main) as run:
         manifest = read_manifest(run.folder)
         checkpoints = run.folder / CHECKPOINTS
@@ -158,12 +164,33 @@ def train_reward_model(
             if main:
                 needed = estimate_training_bytes(config, start.model, planned)
                 warn_about_disk(run.folder, needed, [checkpoints], say)
-            judged = _train_remaining_steps(config, start, data, run, on_step, say)
+            judged = _train_remaining_steps(config, start, data, run, planned, on_step, say)
         accelerator.wait_for_everyone()
         if main:
             finish(run.folder, planned)
             shutil.rmtree(run.folder / PAIRS)
     return judged
+
+
+def _check_out(config: TrainConfig) -> None:
+    """Raise ConfigError if the run would replace an input, or a model that it did not write."""
+    folder = Path(config.out)
+    manifest = read_manifest(folder)
+    # `evaluate` may have replaced the manifest of a finished run, except for its last step.
+    is_own = "pairs" in manifest or (finished(folder) > 0 and "policy" not in manifest)
+    start = Path(locate(config.model))
+    if folder.is_dir() and os.path.isdir(start) and folder.samefile(start):
+        raise ConfigError(
+            f"{folder} holds the starting model, which the run would destroy; choose another "
+            "output folder (`out`)"
+        )
+    check_run_folder(
+        folder,
+        [config.train, config.evaluation],
+        is_own=is_own,
+        files=[PLOT],
+        models=[*list_model_files(folder), *list_checkpoints(folder)],
+    )
 
 
 def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, say: Say) -> None:
@@ -218,6 +245,7 @@ def _train_remaining_steps(
     start: StartingModel,
     data: PreferenceData,
     run: Run,
+    last_step: int,
     on_step: OnStep,
     say: Say,
 ) -> list[ScoredPairs]:
@@ -251,17 +279,16 @@ def _train_remaining_steps(
                     "no weights changed: the only training step had a learning rate of 0, because "
                     "warm-up starts at 0; raise `max_steps` or set `warmup_ratio: 0`"
                 )
-            if _is_due(report.step, config.evaluate_every):
+            if report.step < last_step and _is_due(report.step, config.evaluate_every):
                 evaluate()
             if _is_due(report.step, config.checkpoint_every):
                 write_checkpoint(trainer, checkpoints, save)
 
         train(trainer, data.training, after)
-        if not _is_due(trainer.step_number, config.evaluate_every) or not judged:
-            evaluate()
-    write_model(run.folder, save, run.main)
+        write_model(run.folder, save, run.main)  # First, so that a failed evaluation loses nothing.
+        evaluate()
     if run.main:
-        draw(log.rows(), run.folder / "training.png")
+        draw(log.rows(), run.folder / PLOT)
     say(f"wrote {run.folder}")
     return judged
 
