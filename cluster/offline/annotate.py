@@ -33,8 +33,9 @@ from cluster.data.files.outputs import check_outputs
 from cluster.data.files.reader import usable_rows
 from cluster.data.files.scored_columns import read_record
 from cluster.data.transforms import check, uses_groups
-from cluster.engine.checkpoint import fetch, require_adapter
+from cluster.engine.checkpoint import build_adapter_configs, fetch, require_adapter
 from cluster.engine.checkpoint.revisions import describe_head_settings
+from cluster.engine.encoding.ambiguities import require_trained_input
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
 from cluster.errors import InvalidInput
@@ -206,8 +207,10 @@ def annotate_file(
         config = restore_commit(config or EngineConfig(), read_manifest(folder).get("made_by", {}))
         require_text_engine(config)
         require_adapter(config, adapter)
-        ChatEncoder.load(config)  # Rejects an unusable model before Ray starts.
+        encoder = ChatEncoder.load(config)  # Rejects an unusable model before Ray starts.
         config = fetch(config)
+        for each in (None, *build_adapter_configs(config).values()):
+            require_trained_input(encoder, config, each)
     digest = find_input(source).digest
     with output_lock(folder), _ray_session(address, engines, app) as (n, gpus):
         pool = PoolConfig(config or EngineConfig(), n=n, gpus=gpus, app=app, patience_s=patience_s)

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from support.checkpoints import edit_config
 from support.groups import read_lines, write_lines
 
 from cluster import EngineConfig
 from cluster.cli import main
-from cluster.errors import ConfigError
+from cluster.errors import ConfigError, ModelRefused
 from cluster.offline.annotate import annotate_file
 from cluster.offline.second_opinion import rescore_file
 
@@ -115,6 +116,15 @@ def test_an_evaluation_in_a_models_folder_does_not_make_it_a_training_run():
 def test_the_python_functions_refuse_too(write):
     with pytest.raises(ConfigError, match=r"link is the input file data/0\.jsonl"):
         write("data", Path("link"), EngineConfig(model="tiny"))
+
+
+def test_annotate_claims_no_folder_for_a_refused_model(smallest_checkpoint, monkeypatch):
+    monkeypatch.delattr("cluster.offline.annotate._ray_session")
+    model = shutil.copytree(smallest_checkpoint, Path("merged"))
+    edit_config(model, "tokenizer_config.json", pad_token="<|eot_id|>")
+    with pytest.raises(ModelRefused, match="--pad-token"):
+        annotate_file("data", Path("out"), EngineConfig(model="./merged", numerics="reference"))
+    assert not Path("out.parts").exists()
 
 
 def test_a_file_on_standard_input_is_an_input():
