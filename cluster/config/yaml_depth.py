@@ -32,4 +32,5 @@ def check_depth(text: str | bytes) -> None:
                 if height == math.inf
                 else f"lists and mappings nest more than {MAX_DEPTH} levels deep; flatten them"
             )
+            assert event.start_mark is not None
             raise yaml.YAMLError(f"line {event.start_mark.line + 1}: {problem}")

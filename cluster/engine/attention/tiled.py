@@ -177,7 +177,6 @@ def _load_kernel(dtype: torch.dtype) -> ctypes.CDLL | None:
 
 
 @torch.inference_mode()
-@torch.autocast("cpu", enabled=False)  # The first use of the kernel may be in mixed precision.
 def _matches_torch(library: ctypes.CDLL, dtype: torch.dtype) -> bool:
     """Compare the kernel with torch on two responses to one prompt and an unrelated sequence."""
     rng = np.random.default_rng(0)
@@ -192,5 +191,6 @@ def _matches_torch(library: ctypes.CDLL, dtype: torch.dtype) -> bool:
     layer = LayerAttention(0.125, window=170)
     actual = _KernelCall(library, batch, 3, dtype)(query, key, value, layer).float()
     attend = blockwise.prepare(batch, query.device)
-    expected = attend(query.float(), key.float(), value.float(), layer)
+    with torch.autocast("cpu", enabled=False):  # The kernel's first use may be in mixed precision.
+        expected = attend(query.float(), key.float(), value.float(), layer)
     return torch.allclose(actual, expected, TOLERANCE[dtype], TOLERANCE[dtype])
