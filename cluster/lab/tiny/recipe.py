@@ -164,7 +164,8 @@ def train_tiny_model(
         start = Path(scratch)
         _save_pretrained(recipe, tokenizer, dialogues.training, start, log)
         encoder = ChatEncoder.load(EngineConfig(model=str(start)))
-        model = load_starting_model(replace(recipe.training, model=str(start))).model
+        training = replace(recipe.training, model=str(start))
+        model = load_starting_model(training).model
 
         def held_out(n_each: int, n_dialogues: int) -> list[Pair]:
             wanted = held_out_groups(dialogues.held_out, n_each, n_dialogues, recipe.seed)
@@ -172,7 +173,7 @@ def train_tiny_model(
 
         check = held_out(CHECK_GROUPS, CHECK_DIALOGUES)
         for stage, runs in zip(recipe.stages, stages, strict=True):
-            config = replace(recipe.training, pairs_per_step=stage.pairs_per_step, lr=stage.lr)
+            config = replace(training, pairs_per_step=stage.pairs_per_step, lr=stage.lr)
             trainer = run_stage(
                 model, encoder, runs, config, lambda t: _add_evaluation(t, check, on_step, log), log
             )
