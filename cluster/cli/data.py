@@ -69,6 +69,12 @@ fields_option = click.option(
     help="Input column to send with each row, for the service's rule-based rewards and custom "
     "reward functions, such as the reference in `answer`. Repeatable.",
 )
+opening_tag_option = click.option(
+    "--opening-tag",
+    metavar="TAG",
+    help="For TRL's log: the tag with which the policy's chat template opens the reasoning, such "
+    "as '<think>', or 'none'.",
+)
 
 
 @click.command(cls=SettingsCommand)
@@ -98,6 +104,7 @@ fields_option = click.option(
 @fields_option
 @adapter_option
 @columns_option
+@opening_tag_option
 @engine_options
 def score(
     source: str,
@@ -106,6 +113,7 @@ def score(
     app: str | None,
     api_key: str | None,
     per_turn: bool,
+    opening_tag: str | None,
     patience_s: float,
     fields: tuple[str, ...],
     adapter: str,
@@ -162,6 +170,7 @@ def score(
             fields=fields,
             patience_s=patience_s,
             per_turn=per_turn,
+            opening_tag=opening_tag,
         )
     for line in report.lines():
         echo(line, err=True)

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from cluster.cli.config_flags import SettingsCommand, collect_settings
-from cluster.cli.data import fields_option, service_timeout_option
+from cluster.cli.data import fields_option, opening_tag_option, service_timeout_option
 from cluster.cli.file_options import OutFile, columns_option
 from cluster.cli.messages import echo
 from cluster.cli.options import (
@@ -49,6 +49,7 @@ from cluster.data.files.outputs import check_outputs
 @fields_option
 @adapter_option
 @columns_option
+@opening_tag_option
 @engine_options
 def rescore(
     source: str,
@@ -58,6 +59,7 @@ def rescore(
     api_key: str | None,
     plot: Path | None,
     by: str | None,
+    opening_tag: str | None,
     patience_s: float,
     fields: tuple[str, ...],
     adapter: str,
@@ -100,6 +102,7 @@ def rescore(
             out,
             config,
             by=by,
+            opening_tag=opening_tag,
             columns=columns,
             fields=fields,
             adapter=adapter,

@@ -29,6 +29,7 @@ from cluster.config import EngineConfig, TransformConfig
 from cluster.data.files.formats import Columns
 from cluster.data.files.input_files import STDIN, InputDigest, find_input
 from cluster.data.files.jsonl import output_lock, row_writer
+from cluster.data.files.logged_reasoning import check_opening_tags
 from cluster.data.files.outputs import check_outputs
 from cluster.data.files.reader import usable_rows
 from cluster.data.files.scored_columns import read_record
@@ -202,7 +203,7 @@ def annotate_file(
     check_outputs([out, rejects], [source], config)
     folder = out.with_name(f"{out.name}.parts")
     if source != STDIN:
-        usable_rows(source, lambda row: parse_row(row, columns, groups))
+        check_opening_tags(usable_rows(source, lambda row: parse_row(row, columns, groups)))
     if app is None:
         config = restore_commit(config or EngineConfig(), read_manifest(folder).get("made_by", {}))
         require_text_engine(config)

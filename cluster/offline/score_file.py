@@ -134,6 +134,7 @@ def score_file(
     fields: Sequence[str] = (),
     patience_s: float = DEFAULT_TIMEOUT_S,
     per_turn: bool = False,
+    opening_tag: str | None = None,
 ) -> ScoreReport:
     """Score every row of `source` and write it with its rewards to `out`.
 
@@ -153,6 +154,8 @@ def score_file(
         patience_s: Seconds to wait for a model or reward that makes no progress. The rows that
             wait for it then get an error.
         per_turn: Also write the reward after each assistant turn, as `reward_turns`.
+        opening_tag: For TRL's log, the tag with which the policy's chat template opens the
+            reasoning, such as "<think>", or "none". It is required if the log leaves that open.
 
     Returns:
         Row and token counts, the failures, and the model that scored.
@@ -166,7 +169,8 @@ def score_file(
     """
     check_backend(config, app, url, fields)
     check_outputs([out], [source], config)
-    rows = restore_opening_tags(usable_rows(source, lambda row: ask_of(row, columns)))
+    rows = usable_rows(source, lambda row: ask_of(row, columns))
+    rows = restore_opening_tags(rows, opening_tag)
 
     def count(n_tokens: int) -> None:
         report.n_tokens += n_tokens

@@ -119,6 +119,7 @@ def rescore_file(
     patience_s: float = DEFAULT_TIMEOUT_S,
     on_row: Callable[[], object] = lambda: None,
     on_tokens: Callable[[int], object] = lambda n_tokens: None,
+    opening_tag: str | None = None,
 ) -> SecondOpinion:
     """Write every row of `source` to `out` with a second reward, and compare the two.
 
@@ -128,7 +129,7 @@ def rescore_file(
     check_backend(config, app, url, fields)
     check_outputs([out], [source], config)
     parse = partial(_parse_row, by=by, columns=columns, names=fields)
-    rows = restore_opening_tags(usable_rows(source, parse))
+    rows = restore_opening_tags(usable_rows(source, parse), opening_tag)
     scorer = open_scorer(config, app, url, api_key, patience_s, adapter, on_tokens)
     opinion = SecondOpinion(scorer.identity.model or app or url or "")
     functions = RecordedFunctions(scorer.fetch_inputs)

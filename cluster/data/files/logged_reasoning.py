@@ -1,14 +1,13 @@
 """Restores the tag with which a chat template opened the reasoning, which TRL's log omits.
 
-Without that tag, a response that was cut off in its reasoning would be rated as an answer. A run
-has one template, so the responses that do close their reasoning show the tag of all others.
+Without that tag, a response that was cut off in its reasoning would be rated as an answer. The log
+cannot tell such a response from a direct answer, so the user names the tag.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from cluster.data.files.jsonl import BrokenRow, Row
@@ -16,10 +15,10 @@ from cluster.data.files.trainer_logs import find_logged_rollout
 from cluster.data.response import ReasoningSplit, split_reasoning
 from cluster.data.results import catch_invalid
 from cluster.data.serialized import deserialize
+from cluster.data.text.reasoning import REASONING_TAGS
+from cluster.errors import ConfigError, InvalidInput
 
-N_INSPECTED_ROWS = 1024
-MIN_CLOSING_SHARE = 0.05
-"""Fewer closing tags than this are the policy's own slips, and say nothing about its template."""
+NO_TAG = "none"
 
 
 class _Completion(NamedTuple):
@@ -30,16 +29,51 @@ class _Completion(NamedTuple):
     split: ReasoningSplit
 
 
-def restore_opening_tags(rows: Iterator[Row | BrokenRow]) -> Iterator[Row | BrokenRow]:
-    """Yield the rows, with the opening tag before each response of a log that lacks it."""
+def restore_opening_tags(
+    rows: Iterator[Row | BrokenRow], tag: str | None
+) -> Iterator[Row | BrokenRow]:
+    """Return the rows, with `tag` before each logged response. Without one, they must not need it.
+
+    Raises:
+        ConfigError: `tag` opens no reasoning.
+    """
+    if tag is None:
+        return _refuse_missing_tag(rows, "--opening-tag")
+    if tag == NO_TAG:
+        return rows
+    known = [tags.opening for tags in REASONING_TAGS]
+    if tag not in known:
+        raise ConfigError(f"--opening-tag is {tag!r}; use one of {', '.join(known)} or {NO_TAG}")
+    return (_with_tag(row, tag) for row in rows)
+
+
+def check_opening_tags(rows: Iterable[Row | BrokenRow]) -> None:
+    """Raise InvalidInput if `rows` are a log that may lack a tag. Other data costs one row."""
+    logged = takewhile(lambda row: isinstance(row, BrokenRow) or _is_logged(row), rows)
+    for _ in _refuse_missing_tag(logged, "`score --opening-tag`"):
+        pass
+
+
+def _refuse_missing_tag(rows: Iterable[Row | BrokenRow], flag: str) -> Iterator[Row | BrokenRow]:
+    """Yield the rows until one response has closed an unopened tag and another has no tag."""
+    tag = ""
+    has_untagged = False
     for row in rows:
-        if _read_completion(row) is None:
-            yield row
-            continue
-        first = [row, *islice(rows, N_INSPECTED_ROWS - 1)]
-        tag = _find_opening_tag(first)
-        for each in chain(first, rows):
-            yield _with_tag(each, tag) if tag else each
+        if completion := _read_completion(row):
+            tag = tag or completion.split.prefill.strip()
+            has_untagged |= completion.split.reasoning is None
+        if tag and has_untagged:
+            raise InvalidInput(
+                f"line {row.number}: some responses of this log close a {tag} that they did not "
+                "open, so those without a tag may be reasoning that was cut off. If the policy's "
+                f"chat template writes that tag, use {flag} with '{tag}', and otherwise with "
+                f"'{NO_TAG}'"
+            )
+        yield row
+
+
+def _is_logged(row: Row) -> bool:
+    return bool(find_logged_rollout(row.value))
 
 
 def _read_completion(row: Row | BrokenRow) -> _Completion | None:
@@ -55,19 +89,6 @@ def _read_completion(row: Row | BrokenRow) -> _Completion | None:
     if last.get("reasoning_content") or not isinstance(last.get("content"), str):
         return None
     return _Completion(log.response, messages, split_reasoning(last["content"]))
-
-
-def _find_opening_tag(rows: Iterable[Row | BrokenRow]) -> str:
-    """Return the tag that the template has written before these responses, or ""."""
-    splits = [completion.split for completion in filter(None, map(_read_completion, rows))]
-    closed = Counter(split.prefill for split in splits if split.prefill)
-    if not closed:
-        return ""
-    [(tag, n_closed)] = closed.most_common(1)
-    n_opened = sum(split.reasoning is not None and not split.prefill for split in splits)
-    is_common = n_closed > 1 and n_closed >= MIN_CLOSING_SHARE * len(splits)
-    # A policy that usually opens the tag itself has only forgotten it.
-    return tag if is_common and n_closed > n_opened else ""
 
 
 def _with_tag(row: Row | BrokenRow, tag: str) -> Row | BrokenRow:
