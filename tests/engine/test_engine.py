@@ -35,7 +35,7 @@ def is_cache_allocated(engine):
 
 
 def test_a_score_reports_its_token_counts_and_revision(engine):
-    encoding = engine.encoder.encode(HI)
+    encoding = engine.encoder.encode((HI, "Hello"))
     (score,) = engine.score([encoding])
     assert score.n_tokens == encoding.n_tokens
     assert score.n_bos == 1

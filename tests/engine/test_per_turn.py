@@ -75,7 +75,7 @@ def test_items_without_known_turns_are_errors(scorer):
         (TooLong, 3),
     ]
     assert all("send messages" in error.message for error in errors[:2])
-    assert "at least one assistant message" in errors[2].message
+    assert "no assistant turn" in errors[2].message
     assert score.turn_rewards == (score.reward,)
 
 

@@ -228,7 +228,7 @@ def test_worldpm_always_gets_a_system_message_and_skywork_v2_never(model):
     ("name", "conversation", "reason"),
     [
         (QWEN, CHATS[0] + CHAT, "end each step with '<extra_0>'"),
-        (RLHFLOW, [QUESTION], "one answer to one question"),
+        (RLHFLOW, [QUESTION], "no assistant turn"),
         (RLHFLOW, CHAT * 2, "one answer to one question"),
         (RLHFLOW, [QUESTION, answer("+")], "send the answer itself"),
         (RLHFLOW, "It is 36.", "send messages, not token ids"),
