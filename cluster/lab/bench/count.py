@@ -224,7 +224,7 @@ def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
     checks are assumed to pass.
     """
     model = PackedRewardModel(module, numerics, attention="varlen")
-    config = EngineConfig(numerics=numerics, token_budget=token_budget)
+    config = EngineConfig(model="tiny", numerics=numerics, token_budget=token_budget)
     if numerics == "invariant":
         model.row_sizes = candidate_sizes("cuda", token_budget)
     engine = Engine(model, _load_encoder(), config)
