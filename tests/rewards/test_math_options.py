@@ -134,6 +134,20 @@ def test_a_reference_may_format_its_letter(reference):
     assert [grade(text, reference) for text in texts] == [1, 1, 0]
 
 
+@pytest.mark.parametrize(
+    ("text", "reward"),
+    [
+        ("B. The kidney\n\nIt filters the blood.", 1),
+        ("**(B)**\nA kidney filters the blood.", 1),
+        ("B. The kidney\nIt filters the blood.\nC. The liver\nIt does too.", 0),
+        ("B. The kidney\n\nOn reflection, C fits better.", 0),
+        ("B. The kidney\n\nThat is wrong.", 0),
+    ],
+)
+def test_an_explanation_may_follow_the_choice(text, reward):
+    assert grade(text, "B") == reward
+
+
 @pytest.mark.parametrize(("reference", "letter"), [("K", "K"), ("b", "B"), ("AB", "AB")])
 def test_only_a_capital_up_to_j_is_an_option(reference, letter):
     assert grade(f"\\boxed{{\\text{{{letter}. The kidney}}}}", reference) == 0

@@ -142,7 +142,7 @@ def find_option(response: str) -> str | None:
             return None
         if label := _LABEL.match(content) or _find_inner_label(content):
             return _read_choice(before, label)
-    return _read_last_line(text) or _read_last_sentence(text)
+    return _read_last_line(text) or _read_last_sentence(text) or _read_first_line(text)
 
 
 def _flatten(text: str) -> str:
@@ -198,6 +198,17 @@ def _read_last_line(text: str) -> str | None:
     if label is None or label["small"] or _LABEL.match(previous):
         return None
     return None if _is_doubted(previous, label) else _get_letter(label)
+
+
+def _read_first_line(text: str) -> str | None:
+    """Read an answer that begins with its choice, unless the lines below name another letter."""
+    label = _LABEL.match(text)
+    if label is None or label["small"] or _OPEN in text or not _stands(label):
+        return None
+    letter = _get_letter(label)
+    below = text.partition("\n")[2]
+    names_another = set(_ANY_LETTER.findall(below)) - {letter}
+    return None if names_another or _RETRACTION.search(below) else letter
 
 
 def _read_last_sentence(text: str) -> str | None:
