@@ -269,6 +269,12 @@ def test_a_placeholder_in_the_prompt_is_refused_unless_media_is_ignored(chat):
     assert find_error(chat, "ignore") is None
 
 
+@pytest.mark.parametrize("start", ["<|image_pad|>", "<|vision_start|><|image_pad|><|vision_end|>"])
+def test_a_placeholder_that_opens_a_plain_prompt_is_no_chat_template(start):
+    parsed = parse_response((f"{start}What is it?", "Red."))
+    assert parsed.answer == "Red."
+
+
 @pytest.mark.parametrize(
     "chat",
     [

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import NamedTuple
 
+from cluster.data.media import WRAPPED_PLACEHOLDER
 from cluster.data.text.generation import (
     Channels,
     GenerationFormat,
@@ -362,7 +363,9 @@ def list_markers(text: str) -> list[str]:
 def first_token(text: str) -> str | None:
     """Return the special token that opens the first turn, even if the template is unknown."""
     token = _TOKEN.match(text)
-    return token and token[1]
+    if token is None or WRAPPED_PLACEHOLDER.match(text, token.start(1)):
+        return None
+    return token[1]
 
 
 def begins_templated(text: str) -> bool:
