@@ -14,6 +14,7 @@ from cluster.cli.config_flags import NULL, collect_settings, setting_options
 from cluster.cli.messages import echo
 from cluster.config import ALL_GPUS, ClusterConfig, EngineConfig, split_revision
 from cluster.config.loader import config_fields, packaged
+from cluster.config.model_choice import describe_missing_model
 
 if TYPE_CHECKING:
     from ray.serve.schema import ServeDeploySchema
@@ -98,7 +99,9 @@ class ServiceOptions:
         **settings: Any,
     ) -> None:
         file, model = _read_target(config, model)
-        if (local and file) or not (local or file or model):
+        if not (local or file or model):
+            raise click.UsageError(f"{describe_missing_model('--model')}, or pass CONFIG")
+        if local and file:
             raise click.UsageError(
                 "pass either CONFIG or --local, or only a model. CONFIG is a YAML file, and "
                 "--local serves on this machine's CPU"

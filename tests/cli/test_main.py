@@ -65,7 +65,7 @@ def test_rows_on_standard_output_are_utf_8_in_any_locale():
 DIALOGUE = json.dumps({"chosen": "\n\nHuman: a\n\nAssistant: b", "rejected": "c"})
 USAGE_ERRORS = [
     ("scoer", "", "No such command 'scoer'"),
-    ("serve", "", "pass either CONFIG or --local"),
+    ("serve", "", "no model was specified"),
     ("serve FILE --local", "", "pass either CONFIG or --local"),
     ("serve FILE --port 0", "", "--port"),
     ("config engine --example", "", "`engine` has no example"),
