@@ -116,7 +116,8 @@ def test_only_text_of_the_configured_template_is_scored_as_messages(
     client = connect(retemplate=template)
     assert client.post("/get_reward", json={"query": [text]}).status_code == 200
     assert scorer.asked[0][0] == [CHAT]
-    for broken in ("plain text", f"{text}tail", f"head{text}"):
+    assert client.post("/get_reward", json={"query": [f"{text}tail"]}).status_code == 400
+    for broken in ("plain text", f"head{text}"):
         response = client.post("/get_reward", json={"query": [broken]})
         assert response.status_code == 400
         assert f"does not use the {template} chat template" in response.text

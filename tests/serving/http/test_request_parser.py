@@ -140,7 +140,7 @@ SIZES = [  # a value or 16 characters count as a token, and a prompt counts for 
     ("max_tokens_per_request", 9, [{"ids": [1] * 7}, {"text": "x" * 32}]),
     ("max_tokens_per_request", 31, {"prompt": "x" * 160, "responses": ["a", "b", "y" * 16]}),
     ("max_tokens_per_request", 5, [{"messages": [USER | {"content": 3}]}, {"text": 3}, GOOD]),
-    ("max_tokens_per_request", 11, [{"messages": [USER | {"content": LONG_PARTS}]}]),
+    ("max_tokens_per_request", 12, [{"messages": [{"role": "assistant", "content": LONG_PARTS}]}]),
 ]
 
 
