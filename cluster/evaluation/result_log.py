@@ -70,6 +70,9 @@ class ResultLog:
         if stored := self._outdated.pop((line["source"], line["line"]), None):
             self._n_rescored += 1
             self._n_changed += stored.get("rewards") != line.get("rewards")
+            if "rewards" in stored and "rewards" in line:
+                scored = ("rewards", "credit", "truncated", "orders")
+                line = stored | {key: line[key] for key in scored if key in line}
         return line
 
     def replay(self, rows: Iterator[ParsedRow]) -> Iterator[Verdict]:
