@@ -31,6 +31,11 @@ def run(command, rows=None, status=0):
     return done.output
 
 
+def add_rewards(options, rows=None):
+    run(f"{SCORE} with-rewards {options}", rows)
+    Path("with-rewards").replace("in")
+
+
 def check_readers(source, n_tasks, groups="", columns=""):
     out = Path("out")
     run(f"select {source} out {groups} {columns}")
@@ -74,7 +79,7 @@ def test_no_decoy_is_read_after_annotate(ray_cluster, shape):
 def test_added_columns_replace_scored_ones_that_are_gone(shape, suffix):
     rows, columns = make_layouts(shape)
     named = ",".join(map("=".join, columns.items()))
-    run(f"{SCORE} in --columns {named}", rows)
+    add_rewards(f"--columns {named}", rows)
     is_single = len(rows) > len(MIXES)
     names = ["response", "completion"] if is_single else ["responses", "completions", "generations"]
     rows = read_lines(Path("in"))
@@ -103,7 +108,7 @@ def test_added_columns_replace_scored_ones_that_are_gone(shape, suffix):
 @pytest.fixture
 def scored():
     row = {"problem": PROMPT, "code": [BAD, GOOD]}
-    run(f"{SCORE} in --columns prompt=problem,responses=code", [row])
+    add_rewards("--columns prompt=problem,responses=code", [row])
     return read_lines(Path("in"))[0]
 
 
@@ -170,7 +175,7 @@ def test_an_added_prediction_does_not_replace_a_single_response(field):
     chats = [[USER, REPLY | {"content": text}] for text in texts]
     cells = texts if field == "response" else chats
     rows = [{"task": 0, "prompt": PROMPT, "code": cell} for cell in cells]
-    run(f"{SCORE} in --columns {field}=code", rows)
+    add_rewards(f"--columns {field}=code", rows)
 
     graded = [row | {"prediction": "3"} for row in read_lines(Path("in"))]
 
@@ -200,7 +205,7 @@ def test_a_program_may_filter_rename_and_rebuild(scored):
 
 def test_a_whole_chat_that_is_added_replaces_a_single_response_on_request():
     rows = [{"task": 1, "problem": PROMPT, "code": text} for text in (BAD, GOOD)]
-    run(f"{SCORE} in --columns prompt=problem,response=code", rows)
+    add_rewards("--columns prompt=problem,response=code", rows)
     rows = [
         row | {"messages": [USER, REPLY | {"content": row["code"].upper()}]}
         for row in read_lines(Path("in"))
@@ -216,7 +221,7 @@ def test_a_whole_chat_that_is_added_replaces_a_single_response_on_request():
 
 def test_a_prompt_and_response_that_are_added_replace_a_scored_chat_on_request():
     rows = [{"task": 1, "chat": [USER, REPLY | {"content": text}]} for text in (BAD, GOOD)]
-    run(f"{SCORE} in --columns messages=chat", rows)
+    add_rewards("--columns messages=chat", rows)
     rows = [
         row | {"prompt": PROMPT, "response": row["chat"][1]["content"].upper()}
         for row in read_lines(Path("in"))
@@ -230,7 +235,7 @@ def test_a_prompt_and_response_that_are_added_replace_a_scored_chat_on_request()
 def test_only_a_real_edit_rivals_a_scored_chat():
     system = {"role": "system", "content": "Be brief."}
     given = {"task": 1, "chat": [system, USER, REPLY]}
-    run(f"{SCORE} in --columns messages=chat", [given, given | {"prompt": PROMPT}])
+    add_rewards("--columns messages=chat", [given, given | {"prompt": PROMPT}])
     plain, with_prompt = read_lines(Path("in"))
     whole = [["Be brief.", PROMPT, GOOD]]
     for added in ({"prompt": PROMPT, "response": GOOD}, {"input": "", "response": "new"}):
@@ -240,7 +245,7 @@ def test_only_a_real_edit_rivals_a_scored_chat():
 
 
 def test_a_relabelled_pair_keeps_its_sides():
-    run(f"{SCORE} in --columns chosen=a,rejected=b", [{"prompt": PROMPT, "a": BAD, "b": GOOD}])
+    add_rewards("--columns chosen=a,rejected=b", [{"prompt": PROMPT, "a": BAD, "b": GOOD}])
     [row] = read_lines(Path("in"))
     rewards = {"chosen_reward": row["rejected_reward"], "rejected_reward": row["chosen_reward"]}
     relabelled = row | rewards | {"chosen": GOOD, "rejected": BAD}
@@ -259,7 +264,7 @@ def test_a_row_of_0_8_0_follows_its_record(scored):
 
 
 def test_an_edit_outlives_the_scoring_of_another_column(scored):
-    run(f"{SCORE} in --columns response=greedy", [edit(scored, "responses") | {"greedy": "z"}])
+    add_rewards("--columns response=greedy", [edit(scored, "responses") | {"greedy": "z"}])
     assert "was added after scoring" in run("select in out", status=2)
     named = "--columns prompt=question,responses=responses"
     assert list_best(f"select in out {named}") == [[NEW_PROMPT, GOOD.upper()]]
@@ -276,16 +281,16 @@ def test_files_with_different_columns_can_be_joined():
 
 def test_scoring_again_changes_only_the_record_of_the_new_rewards():
     row = {"prompt": PROMPT, "code": ["x", "y"], "responses": [BAD, GOOD], "greedy": "z"}
-    run(f"{SCORE} in --columns responses=code", [row])
-    run(f"{SCORE} in")
+    add_rewards("--columns responses=code", [row])
+    add_rewards("")
     check_readers("in", 1)
-    run(f"{SCORE} in --columns response=greedy")
+    add_rewards("--columns response=greedy")
     run("select in out")
     assert read_lines(Path("out"))[0]["messages"] == [USER, REPLY]
 
 
 def test_a_scored_column_may_be_given_its_standard_name():
-    run(f"{SCORE} in --columns responses=code", [{"prompt": PROMPT, "code": [BAD, GOOD]}])
+    add_rewards("--columns responses=code", [{"prompt": PROMPT, "code": [BAD, GOOD]}])
     [row] = read_lines(Path("in"))
     texts = row.pop("code")
     assert "`code` not found" in run("select in out", [row | {"answers": texts}], status=2)
@@ -296,7 +301,7 @@ def test_a_scored_column_may_be_given_its_standard_name():
 @pytest.mark.parametrize("decoy", [{}, {"answer": "x"}, {"answers": ["x", "y"], "pred": "x"}])
 def test_without_a_record_the_commands_ask(decoy):
     given = decoy | {"question": PROMPT, "code": [BAD, GOOD]}
-    run(f"{SCORE} in --columns responses=code", [given])
+    add_rewards("--columns responses=code", [given])
     [row] = read_lines(Path("in"))
     del row["scored_columns"]
     single = row | {"code": [GOOD], "rewards": [1.0]}
@@ -330,7 +335,7 @@ def test_a_single_response_that_looks_like_a_list_is_kept_whole():
 
 def test_a_model_is_trained_on_the_scored_texts():
     row = {"prompt": PROMPT, "code": [GOOD], "answer": "decoy"}
-    run(f"{SCORE} in --columns responses=code", [row])
+    add_rewards("--columns responses=code", [row])
     query, _ = training_query(read_lines(Path("in"))[0], None, "rewards")
     assert query.conversations == (([USER], GOOD),)
 
@@ -368,14 +373,14 @@ def test_a_pair_of_ms_swift_is_not_scored_in_place_of_a_named_response():
 def test_the_latest_rewards_are_read(columns, suffix):
     shared = {"task": 1, "prompt": PROMPT, "code": ["x", "y"]}
     rows = [shared | {"completion": text} for text in (BAD, GOOD)]
-    run(f"{SCORE} in --columns responses=code", rows)
+    add_rewards("--columns responses=code", rows)
     run(f"{SCORE} scored.{suffix} {columns}")
     check_readers(f"scored.{suffix}", 1, "--groups task")
 
 
 @pytest.mark.parametrize("target", ["transformed_rewards", "other_rewards", "Rewards"])
 def test_derived_rewards_belong_to_the_scored_texts(target):
-    run(f"{SCORE} in --columns responses=code", [{"prompt": PROMPT, "code": [GOOD], "answer": "x"}])
+    add_rewards("--columns responses=code", [{"prompt": PROMPT, "code": [GOOD], "answer": "x"}])
     [row] = read_lines(Path("in"))
     row[target] = row.pop("rewards")
     query, _ = training_query(row, None, target)
@@ -385,7 +390,7 @@ def test_derived_rewards_belong_to_the_scored_texts(target):
 @pytest.mark.parametrize("command", ["select", "pairs"])
 def test_an_option_cannot_move_rewards_to_another_column(command):
     row = {"prompt": PROMPT, "code": [BAD, GOOD], "pred": ["x", "y"]}
-    run(f"{SCORE} in --columns responses=code", [row])
+    add_rewards("--columns responses=code", [row])
     assert "belong to `code`" in run(f"{command} in out --columns response=pred", status=2)
     run(f"{command} in out --columns response=code")
     [row] = read_lines(Path("in"))
@@ -394,7 +399,7 @@ def test_an_option_cannot_move_rewards_to_another_column(command):
 
 
 def test_a_target_of_the_users_own_needs_its_column_named():
-    run(f"{SCORE} in --columns responses=code", [{"prompt": PROMPT, "code": [GOOD], "answer": "x"}])
+    add_rewards("--columns responses=code", [{"prompt": PROMPT, "code": [GOOD], "answer": "x"}])
     [row] = read_lines(Path("in"))
     row["advantage"] = [0.5]
     with pytest.raises(ValueError, match="which text `advantage` belongs to"):
