@@ -167,7 +167,9 @@ def _find_written(policy: PolicyTokens, turn: Any, ids: Sequence[int] | None) ->
     body = policy.strip_stops(written).strip()
     answer = policy.strip_stops(text).strip()  # TRL's parser may leave a stop token.
     if reasoning:
-        return written if reasoning in written and body.endswith(answer) else None
+        # TRL's parser also takes an answer that more reasoning follows.
+        has_answer = any(part.rstrip().endswith(answer) for part in (body, *body.split(THINK)))
+        return written if reasoning in written and has_answer else None
     return written if body == answer else restore_special_tokens(policy.tokenizer, ids, text)
 
 

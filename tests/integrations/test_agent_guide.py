@@ -191,10 +191,18 @@ def test_trl_trains_a_policy_that_calls_a_tool(service, tmp_path):
     )
     episodes = []
 
+    def as_written(turns, ids):
+        """TRL's parser drops a part of a turn that reasons twice, and the hook does not."""
+        if len(turns) > 1 or turns[0].get("tool_calls"):
+            return turns
+        text = tokenizer.decode(ids).removesuffix(tokenizer.eos_token)
+        return [{"role": "assistant", "content": text}]
+
     def reward(prompts, completions, environments, **columns):
         solved = [float(each.value >= 2) for each in environments]
         totals = total(prompts, completions, solved=solved, **columns)
-        chats = [[*prompt, *turns] for prompt, turns in zip(prompts, completions, strict=True)]
+        written = map(as_written, completions, columns["completion_ids"])
+        chats = [[*prompt, *turns] for prompt, turns in zip(prompts, written, strict=True)]
         episodes.extend(zip(chats, solved, totals, strict=True))
         return totals
 
