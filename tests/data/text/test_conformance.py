@@ -150,7 +150,10 @@ def find_outcome(encoder, name, model, kind, send, expected):
     except InvalidInput as error:
         encoding = error
     if not isinstance(encoding, Encoding):
-        return f"WRONG: blamed for {encoding}" if encoding.sample_fault else "rejected"
+        # A policy can write this text too, so it must not end a run.
+        is_unmarked = "nothing marks where its answer starts" in encoding.message
+        is_blamed = encoding.sample_fault and not is_unmarked
+        return f"WRONG: blamed for {encoding}" if is_blamed else "rejected"
     matches = [encoding.input_ids.tolist() == ids for _, ids in expected]
     if any(matches):
         return "exact" if matches[0] else "same text"
