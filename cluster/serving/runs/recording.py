@@ -122,7 +122,7 @@ class Recording:
 
         def read_files() -> bytes:
             content = b""
-            for name, file in sorted(self._files.get(recording, {}).items()):
+            for name, file in sorted(self._list_files(recording).items()):
                 if first <= file.number <= last and len(content) < MAX_STEP_BYTES:
                     with suppress(OSError):
                         content += (self._folder / recording / name).read_bytes()
