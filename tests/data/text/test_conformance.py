@@ -151,7 +151,8 @@ def find_outcome(encoder, name, model, kind, send, expected):
         encoding = error
     if not isinstance(encoding, Encoding):
         # A policy can write this text too, so it must not end a run.
-        is_unmarked = "nothing marks where its answer starts" in encoding.message
+        has_cause = "nothing marks where its answer starts" in encoding.message
+        is_unmarked = has_cause and "gemma" in name and kind == "reasoning"
         is_blamed = encoding.sample_fault and not is_unmarked
         return f"WRONG: blamed for {encoding}" if is_blamed else "rejected"
     matches = [encoding.input_ids.tolist() == ids for _, ids in expected]

@@ -116,7 +116,9 @@ def test_only_text_of_the_configured_template_is_scored_as_messages(
     client = connect(retemplate=template)
     assert client.post("/get_reward", json={"query": [text]}).status_code == 200
     assert scorer.asked[0][0] == [CHAT]
-    assert client.post("/get_reward", json={"query": [f"{text}tail"]}).status_code == 400
+    with_tail = client.post("/get_reward", json={"query": [f"{text}tail"]})
+    assert with_tail.status_code == 400
+    assert "cannot be read back into messages" in with_tail.text
     for broken in ("plain text", f"head{text}"):
         response = client.post("/get_reward", json={"query": [broken]})
         assert response.status_code == 400

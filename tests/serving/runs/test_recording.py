@@ -71,6 +71,16 @@ async def test_token_ids_and_evaluation_are_recorded(job):
     assert evaluated["run"] == (await job.settle()).evaluations[0].steps[0].recording != ids["run"]
 
 
+async def test_steps_are_served_from_a_folder_without_a_history(job, monkeypatch, tmp_path):
+    await job.call([("Q", "A")], [score(1.0)], step=1)
+    [row] = await job.rows()
+    shutil.copytree(job.folder / row["run"], tmp_path / "copy" / row["run"])
+
+    other = Watched(monkeypatch, tmp_path / "copy")
+
+    assert json.loads(await other.monitor.read_samples(row["run"], 1, 1)) == row
+
+
 async def test_a_step_with_more_text_than_is_held_keeps_its_best(job, monkeypatch):
     monkeypatch.setattr(groups, "MAX_HELD_BYTES", 50_000)
     for i in np.random.default_rng(0).permutation(200):
