@@ -32,7 +32,7 @@ TEST_MODEL_NOTE = """\
 The test model only detects obviously corrupted responses; select a real one with --model."""
 NEXT_STEPS = """
 Next:
-  reward-cluster score chats.jsonl --out scored.jsonl   score your own chats from a file
+  reward-cluster score chats.jsonl --model MODEL        score your own chats from a file
   reward-cluster verify --model HUB_ID                  check another model before use"""
 KEEP_HINT = """\
   reward-cluster demo --keep                            keep the service up, with its web console"""
