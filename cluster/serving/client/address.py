@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import ssl
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 from urllib.request import getproxies, proxy_bypass
 
 from cluster.errors import ConfigError
 from cluster.proxies import is_this_machine
 from cluster.serving.client.driver_variables import adopt_driver_variables
+from cluster.serving.client.own_url import OwnUrl
 from cluster.serving.names import KEY_VARIABLE
 from cluster.serving.runtime.job_entry import get_own_job
 
@@ -43,7 +45,7 @@ class Address:
     """Where and how an HTTP client reaches a reward service.
 
     Attributes:
-        url: The base URL, without a trailing slash.
+        url: The base URL, without a trailing slash. An `OwnUrl` stays one.
         headers: The headers that carry the API key.
         proxy: The HTTP proxy, if any.
     """
@@ -68,11 +70,28 @@ class Address:
                 text = job.get_url(job.name)
                 key = os.environ.get(KEY_VARIABLE)
         url = _parse_url(text)
+        if isinstance(text, OwnUrl):
+            return cls(OwnUrl(text.rstrip("/")), _make_headers(key), None)
         return cls(str(url).rstrip("/"), _make_headers(key), _find_proxy(url))
 
     def make_ssl_context(self) -> ssl.SSLContext | None:
         """Return an SSL context for https, or None for http, since creating one is slow."""
         return httpx.create_ssl_context() if self.url.startswith("https:") else None
+
+    def make_event_hooks(self) -> dict[str, list[Any]]:
+        """Return the `event_hooks` with which an httpx client checks an `OwnUrl`."""
+        if not isinstance(self.url, OwnUrl):
+            return {}
+        trace = partial(_check_before_sending, self.url)
+        return {"request": [lambda request: request.extensions.update(trace=trace)]}
+
+
+def _check_before_sending(url: OwnUrl, event: str, _: object) -> None:
+    if event.endswith(".send_request_headers.started"):
+        try:
+            url.check_owner()
+        except ConnectionError as error:
+            raise httpx.ConnectError(str(error)) from None
 
 
 def _parse_url(text: str) -> httpx.URL:
