@@ -1,17 +1,14 @@
 """Wire format between a trainer's process and the service's client actors.
 
-The two sides are upgraded separately, so they exchange dicts and lists instead of pickled classes
-of this package:
+The two sides may run different releases, so they exchange dicts and lists instead of pickled
+classes of this package:
 
-    request    {"version": 1, "method": "score", "arguments": {...}}
-    response   {"version": 1, "value": ...}  or  {"version": 1, "error": {...}}
+    request    {**STAMP, "method": "score", "arguments": {...}}
+    response   {**STAMP, "value": ...}  or  {**STAMP, "error": {...}}
 
-Adding a method, an argument or a result field does not change `VERSION`. A client sends only the
-arguments that differ from their defaults and ignores unknown result fields. A service rejects an
-unknown argument, because ignoring it could change a reward. Result records have the same keys as
-the entries of `/v1/score`, so one parser reads both.
-
-A scoring request may also have `caller`, which older services ignore, so it cannot change a reward.
+`protocol_number.py` defines the stamp. A client sends only the arguments that differ from their
+defaults, and ignores unknown result fields. Result records have the same keys as the entries of
+`/v1/score`, so one parser reads both.
 """
 
 from __future__ import annotations
@@ -21,12 +18,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, is_dataclass
 from typing import Any
 
-from cluster.errors import ConfigError, RewardError, error_of
+from cluster.errors import RewardError, error_of
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.deadline import encode_deadline
+from cluster.serving.protocol_number import STAMP, check_reply, check_request
 from cluster.types import ChatWithTools, Component, JoinedPair, ModelInfo, Score, Step
 
-VERSION = 1
 UPGRADE_SERVICE = "upgrade the service to the client's version of reward-cluster"
 
 Record = dict[str, Any]
@@ -34,39 +31,28 @@ Record = dict[str, Any]
 
 def make_request(method: str, arguments: Mapping[str, Any]) -> Record:
     """Build the request that calls the client actor's `method` with `arguments`."""
-    arguments = dict(arguments)
-    caller = {"caller": arguments.pop("caller")} if "caller" in arguments else {}
-    return {"version": VERSION, "method": method, "arguments": arguments, **caller}
+    return {**STAMP, "method": method, "arguments": dict(arguments)}
 
 
 def read_request(request: Mapping[str, Any]) -> tuple[str, Record]:
-    """Return a request's method and arguments. Raises ConfigError for another wire version."""
-    _check_version(request, "client")
-    caller = {"caller": request["caller"]} if "caller" in request else {}
-    return request["method"], dict(request["arguments"]) | caller
+    """Return a request's method and arguments. Raises ConfigError for another protocol."""
+    check_request(request)
+    return request["method"], dict(request["arguments"])
 
 
 def make_response(value: Any) -> Record:
     """Build the response for a method's return value, or for the error that it raised."""
     if isinstance(value, RewardError):
-        return {"version": VERSION, **result_to_record(value)}
-    return {"version": VERSION, "value": value}
+        return {**STAMP, **result_to_record(value)}
+    return {**STAMP, "value": value}
 
 
 def read_response(response: Mapping[str, Any]) -> Any:
-    """Return the value of a response, or raise its error."""
-    if "error" in response:  # first, so that the report of a version mismatch is readable
+    """Return the value of a response, or raise its error, or ConfigError for another protocol."""
+    check_reply(response)
+    if "error" in response:
         raise error_from_record(response["error"])
-    _check_version(response, "service")
     return response["value"]
-
-
-def _check_version(message: Mapping[str, Any], sender: str) -> None:
-    if message.get("version") != VERSION:
-        raise ConfigError(
-            f"the {sender} uses wire version {message.get('version')!r:.20}, but only {VERSION} is "
-            "supported; install the same version of reward-cluster on both sides, or use HTTP"
-        )
 
 
 def options_to_arguments(options: CallOptions) -> Record:
@@ -95,8 +81,7 @@ def conversations_to_record(conversations: Sequence[Any]) -> Record:
 
     Each `ChatWithTools` is replaced by its messages. The chat's tools and template arguments are
     stored under `template_inputs`, by the conversation's index. `joined` lists the indices of
-    each `JoinedPair`, which becomes a tuple. An error moves to `errors` and leaves None, which a
-    service that ignores that key rejects too.
+    each `JoinedPair`, which becomes a tuple. An error moves to `errors` and leaves None.
     """
     items = list(conversations)
     template_inputs = {}
