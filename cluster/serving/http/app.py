@@ -25,6 +25,7 @@ from cluster.serving.http.errors import (
 from cluster.serving.http.limits import BodyReader, RequestLimit
 from cluster.serving.http.middleware import RequestMiddleware
 from cluster.serving.http.polled_requests import PolledRequests
+from cluster.serving.http.protocol_stamp import ProtocolStamp
 from cluster.serving.http.routes import (
     build_inspection_routes,
     build_native_routes,
@@ -122,6 +123,7 @@ def build_http_app(
         echo_id=echo_request_id,
         error_formatters=error_formatters,
     )
+    app.add_middleware(ProtocolStamp)
     _add_error_handlers(app, service)
     _add_request_schemas(app)
     _latest_app[:] = [app]
