@@ -80,4 +80,5 @@ def _make_client(address: Address) -> httpx.Client:
         trust_env=False,  # `Address` has already read the environment
         verify=address.make_ssl_context() or False,
         limits=httpx.Limits(max_connections=None),
+        event_hooks=address.make_event_hooks(),
     )
