@@ -26,8 +26,8 @@ EPISODE = [
 ]
 CHATS = [EPISODE, ("Hi", "Hello!"), (EPISODE[:2], "Yes"), "templated text", [1, 2, 3]]
 EXTRA_METHODS = {
-    # Hooks call `function_inputs`. `submit` and `reconnect` serve old callers.
-    "RewardService": {"update_weights", "function_inputs", "submit", "reconnect"},
+    # Hooks call `function_inputs`. `AsyncRewardService` calls `reconnect`.
+    "RewardService": {"update_weights", "function_inputs", "reconnect"},
     "AsyncRewardService": {"update_weights"},
     "HttpClient": {"function_inputs"},
     "AsyncHttpClient": set(),
