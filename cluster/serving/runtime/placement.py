@@ -55,6 +55,19 @@ def place_deployment() -> dict[str, Any]:
     return _prefer(*_list_default_selectors())
 
 
+def place_on_head() -> dict[str, Any]:
+    """Return the actor options that select the head node, whose id changes if it restarts."""
+    return {"resources": {HEAD_RESOURCE: 0.001}}
+
+
+def is_on_head() -> bool:
+    """Return whether this process runs on the head node."""
+    here = ray.get_runtime_context().get_node_id()
+    return any(
+        each["NodeID"] == here and HEAD_RESOURCE in each["Resources"] for each in list_nodes()
+    )
+
+
 def requires_service_node(block: Mapping[str, Any]) -> bool:
     """Return whether a deployment's block in a Serve config allows only labelled nodes."""
     options = block.get("ray_actor_options") or {}
