@@ -23,8 +23,9 @@
 
 An item is one conversation of a scoring call. An error's `item` attribute is the index of that
 conversation, or None if the whole call failed. Errors are also used as values: a batch returns a
-`Score` or a `RewardError` for each item. All arguments are stored in `Exception.args`, so errors
-survive pickling.
+`Score` or a `RewardError` for each item. Errors survive pickling, with their attributes.
+
+A message may quote a response or a judge's reply, so decide by an error's class and `kind`.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self, get_args
 
-if TYPE_CHECKING:
-    from cluster.types import Component
+from cluster.types import Component, ErrorKind, SampleErrorKind
 
 MAX_RETRY_AFTER_S = 5.0
 """The upper limit of `Overloaded.retry_after_s`, in seconds. That delay is only an estimate, and
 a longer one could leave the replicas idle."""
+_SAMPLE_KINDS = get_args(SampleErrorKind)
 _CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
@@ -55,6 +56,7 @@ class RewardError(Exception):
     """Base class of the package's errors. Internal and unrecognized errors use it directly.
 
     Attributes:
+        kind: The cause, such as `timeout`, if it gets its own treatment. Most errors have None.
         sample_fault: Whether the sample itself, rather than the service, caused the error. Only
             then may a substitute replace the error: a client's `failed` argument, or the
             `if_failed` setting of a reward. `failed=None` also masks some other errors.
@@ -74,10 +76,14 @@ class RewardError(Exception):
     unrouted: tuple[str, ...] = ()
     limit_was_met: bool = False
 
-    def __init__(self, message: str, item: int | None = None) -> None:
+    def __init__(
+        self, message: str, item: int | None = None, *, kind: ErrorKind | None = None
+    ) -> None:
         super().__init__(message, item)
         self.message = message
         self.item = item
+        # A default on the class would hide the kind in the subclass that `ray.get` raises.
+        self.kind = kind
 
     def __str__(self) -> str:
         message = escape_controls(str(self.message))  # Logs and tracebacks print this text.
@@ -97,6 +103,7 @@ class RewardError(Exception):
         return self
 
     def _copy_details(self, other: RewardError) -> Self:
+        self.kind = other.kind
         self.sample_fault = other.sample_fault
         self.unrouted = other.unrouted
         if other.limit_was_met:
@@ -256,17 +263,38 @@ def all_error_classes() -> list[type[RewardError]]:
     return classes
 
 
-def error_of(code: str, message: str, sample_fault: bool | None = None) -> RewardError:
+def error_of(
+    code: str, message: str, sample_fault: bool | None = None, kind: ErrorKind | None = None
+) -> RewardError:
     """Rebuild an error that another process reported.
 
     Args:
         code: The error code. An unknown code gives a plain `RewardError`.
         message: The error message.
         sample_fault: Whether the sample caused the error. None uses the default of its class.
+        kind: The error's `kind`.
     """
     classes = {cls.code: cls for cls in reversed(all_error_classes())}
     error = classes.get(code, RewardError)(message)
+    error.kind = kind
     return error if sample_fault is None else error.blame_sample(sample_fault is True)
+
+
+def get_kind(result: object) -> ErrorKind | None:
+    """Return the kind of `result` if it is an error that has one."""
+    # A user's subclass need not call `RewardError.__init__`.
+    return getattr(result, "kind", None) if isinstance(result, RewardError) else None
+
+
+def get_sample_kind(error: RewardError) -> ErrorKind | None:
+    """Return the kind of `error` if it describes the sample, and not the error's source."""
+    kind = get_kind(error)
+    return kind if kind in _SAMPLE_KINDS else None
+
+
+def restate(cause: RewardError, message: str) -> RewardError:
+    """Return an error that reports `cause` as `message`, with its code, blame and sample's kind."""
+    return error_of(cause.code, message, cause.sample_fault, get_sample_kind(cause))
 
 
 def sample_fault_override(error: RewardError) -> bool | None:

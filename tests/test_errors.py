@@ -4,6 +4,7 @@ import pickle
 from dataclasses import replace
 
 import pytest
+from ray.exceptions import RayTaskError
 from support.http import made_score
 
 from cluster import rewards_of
@@ -40,6 +41,18 @@ def test_an_error_keeps_its_class_when_pickled_reindexed_or_rebuilt_from_its_cod
     assert copy.message == "broken"
     assert copy.item == 3
     assert str(copy) == "item 3: broken"
+
+
+@pytest.mark.parametrize("cls", CLASSES)
+def test_an_error_keeps_its_kind_when_pickled_or_reindexed(cls):
+    error = error_of(cls.code, "broken", kind="gateway")
+    assert pickle.loads(pickle.dumps(error)).at(7).kind == "gateway"
+    assert cls("broken").kind is None
+
+
+def test_the_exception_that_ray_raises_has_the_kind():
+    sent = RayTaskError("score", "a traceback", ScoringFailed("slow", kind="timeout"))
+    assert RayTaskError.from_bytes(sent.to_bytes()).as_instanceof_cause().kind == "timeout"
 
 
 def test_results_keep_the_order_of_their_items_and_errors_name_their_index():
