@@ -48,7 +48,7 @@ def check_rewards(schema: ServeDeploySchema, is_local: bool) -> list[str]:
                 try:
                     _load(name, reward)
                 except RewardError as error:
-                    message = f"rewards.{name}: {error.message.removeprefix(f'rewards.{name}: ')}"
+                    message = f"rewards.{name}: {error.message}"
                     if reward.judge:  # A config is often checked where its secrets are not set.
                         _warn(f"`serve` would refuse {message}")
                     else:

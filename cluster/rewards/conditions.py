@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from cluster.data.failures import component_error
-from cluster.errors import NotApplicable, error_of
+from cluster.errors import NotApplicable, restate
 from cluster.rewards.plan import RewardPlan, describe_source, make_failed_component
 from cluster.types import Component
 
@@ -28,7 +28,7 @@ def check_condition(plan: RewardPlan, name: str, row: Mapping[str, Component]) -
             if value is None:
                 message = f"its `when` needs the reward {other!r}: {cause.message}"
                 if error is None or error.sample_fault:  # `if_failed` must not hide an outage.
-                    error = error_of(cause.code, message, cause.sample_fault)
+                    error = restate(cause, message)
                 continue
         if value != wanted:
             skip = NotApplicable(f"it is computed only when {other!r} is {wanted:g}")

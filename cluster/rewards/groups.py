@@ -6,9 +6,8 @@ from collections.abc import Hashable, Sequence
 from statistics import fmean
 
 from cluster.config.rules import ResponsePart
-from cluster.data.failure_kinds import LONE_MEMBER
 from cluster.data.response import Response
-from cluster.errors import IncompleteInput, RewardError, ScoringFailed, error_of
+from cluster.errors import IncompleteInput, RewardError, ScoringFailed, restate
 from cluster.rewards.rules import choose_measured_part, select_part
 
 _REMEDY = (
@@ -51,13 +50,15 @@ def form_groups(
 def make_incomplete_error(cause: RewardError) -> RewardError:
     """Return the error for the other members of a group that has lost one to `cause`."""
     message = f"the group is incomplete, because another of its responses failed: {cause.message}"
-    return error_of(cause.code, message, False)
+    return restate(cause, message).blame_sample(False)
 
 
 def make_lone_member_error() -> RewardError:
     """Return the error for a response that has nothing left to be compared with."""
     return ScoringFailed(
-        f"{LONE_MEMBER}, so this one cannot be compared; see their errors"
+        "every other response of the group failed, so this one cannot be compared; see their "
+        "errors",
+        kind="lone_member",
     ).blame_sample()
 
 

@@ -25,7 +25,7 @@ from cluster.data.placeholders import NO_PIXELS, announces_image, has_placeholde
 from cluster.data.response import Response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
-from cluster.errors import IncompleteInput, InvalidInput, RewardError
+from cluster.errors import IncompleteInput, InvalidInput, RewardError, restate
 from cluster.types import Message
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def find_media_error(plan: RewardPlan, names: Set[str], sample: Sample) -> Rewar
     messages = [message for _, message in find_media(sample)]
     for name in names:
         if error := catch_invalid(_check, plan, name, sample, messages, sample.media or {}):
-            return type(error)(f"reward {name!r}: {error.message}").blame_sample(error.sample_fault)
+            return restate(error, f"reward {name!r}: {error.message}")
     return None
 
 

@@ -22,7 +22,6 @@ PATIENCE_VARIABLE = "REWARD_CLUSTER_PATIENCE_S"
 """The environment variable that sets `patience_s` for all trainer hooks."""
 MIN_CHECK_INTERVAL_S = 0.1
 MAX_CHECK_INTERVAL_S = 10.0
-NO_SAMPLES = "no sample is in its queues"
 
 Stages = Mapping[str, tuple[float, str]]
 """By name: the seconds since a stage's last result, and what calls wait for, or "" if none does."""
@@ -72,14 +71,20 @@ class Progress(NamedTuple):
                 if cause:
                     causes[name] = cause
         if not causes:
-            return cls(now - min(idle_s.values(), default=math.inf), NO_SAMPLES)
+            return _Idle(now - min(idle_s.values(), default=math.inf), "no sample is in its queues")
         slowest = max(causes, key=idle_s.__getitem__)
         return cls(now - idle_s[slowest], causes[slowest])
 
 
+class _Idle(Progress):
+    """The progress of a stage that has no samples."""
+
+    __slots__ = ()
+
+
 def find_slowest(stages: Sequence[Progress]) -> Progress:
     """Return the progress of the stage that holds calls up. One without samples has finished."""
-    busy = [stage for stage in stages if stage.cause != NO_SAMPLES]
+    busy = [stage for stage in stages if not isinstance(stage, _Idle)]
     return min(busy) if busy else max(stages)
 
 

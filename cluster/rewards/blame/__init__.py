@@ -17,5 +17,5 @@ differences change rewards, and `tests/rewards/test_blame.py` records their deci
 | endless reply         | `endless`        | three, and probes   | ten, for good             |
 | overflow              | `length_control` | none                |                           |
 
-The classifier of errors is `cluster.data.failure_kinds`, because clients need it too.
+A function's procedure is chosen by its error's `kind`, which its worker process sets.
 """

@@ -6,9 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import takewhile
 
-from cluster.data.failure_kinds import VALUE_ERROR, Failure, classify
 from cluster.data.response import Response
-from cluster.errors import NotReady, RewardError, ScoringFailed
+from cluster.errors import NotReady, RewardError, get_kind
 from cluster.rewards.blame.controls import Controls
 
 UNTESTED_CONTROLS = 3
@@ -27,7 +26,7 @@ ScoreAlone = Callable[[Response], Result | None]
 
 def needs_controls(result: Result) -> bool:
     """Return whether `result` is an exception that the response's text may have caused."""
-    return classify(result) in (Failure.VALUE_ERROR, Failure.RECURSION_ERROR)
+    return get_kind(result) in ("value_error", "recursion_error")
 
 
 class FunctionBlame:
@@ -42,13 +41,12 @@ class FunctionBlame:
         """Return `result`, as the sample's fault if it is an exception that its text caused."""
         if not isinstance(result, RewardError):
             return result
-        kind = classify(result)
-        if kind is Failure.VALUE_ERROR and self._is_caused_by_text(response, score):
-            return ScoringFailed(VALUE_ERROR)
-        if kind is Failure.RECURSION_ERROR:
+        if result.kind == "value_error":
+            result.blame_sample(self._is_caused_by_text(response, score))
+        elif result.kind == "recursion_error":
             control = score(_make_neutral(response))
             # The function may reject the neutral text, which still shows that it returns.
-            result.blame_sample(control is not None and classify(control) is not kind)
+            result.blame_sample(control is not None and get_kind(control) != result.kind)
         return result
 
     def rule_out_outage(
@@ -62,7 +60,7 @@ class FunctionBlame:
         if self._is_rule:
             return "the rule also fails on another response; increase `timeout_s` or `memory_mib`"
         remedy = "check the services that it calls, or increase `timeout_s`"
-        if classify(failure) is Failure.OUT_OF_MEMORY:
+        if failure.kind == "out_of_memory":
             remedy = "increase `memory_mib`"
         return f"the function also fails on other responses; {remedy}"
 
@@ -153,4 +151,4 @@ def _make_neutral(response: Response) -> Response:
 
 
 def _is_value_error(result: Result | None) -> bool:
-    return classify(result) is Failure.VALUE_ERROR
+    return get_kind(result) == "value_error"

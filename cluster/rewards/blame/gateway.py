@@ -13,9 +13,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from cluster.data.failure_kinds import BEHIND_GATEWAY, Failure, classify
 from cluster.data.response import Response
-from cluster.errors import RewardError, ScoringFailed
+from cluster.errors import NotReady, RewardError, ScoringFailed, get_kind
 from cluster.rewards.blame.controls import Controls
 from cluster.rewards.blame.functions import Result
 
@@ -28,7 +27,7 @@ CHANCE_S = 600.0
 
 
 def is_gateway_error(result: Result | None) -> bool:
-    return classify(result) is Failure.GATEWAY
+    return get_kind(result) == "gateway"
 
 
 class Scorers(NamedTuple):
@@ -55,22 +54,22 @@ class GatewayCheck:
         self._have_controls_passed = False
 
     async def confirm(
-        self, response: Response, outage: RewardError, scorers: Scorers, deadline: float | None
+        self, response: Response, failure: RewardError, scorers: Scorers, deadline: float | None
     ) -> Result:
-        """Return the response's result, or `outage` unless only this response keeps failing."""
+        """Return the response's result, or an outage unless only this response keeps failing."""
         left_s = None if deadline is None else deadline - time.monotonic()
         try:
             async with asyncio.timeout(left_s):  # It may wait for the controls of another call.
-                return await self._run_trials(response, outage, scorers)
+                return await self._run_trials(response, failure, scorers)
         except TimeoutError:
-            return outage
+            return _make_outage(failure)
 
     async def _run_trials(
-        self, response: Response, outage: RewardError, scorers: Scorers
+        self, response: Response, failure: RewardError, scorers: Scorers
     ) -> Result:
         for n_trials in itertools.count(1):
             if not await self._check_controls(scorers):
-                return outage
+                return _make_outage(failure)
             result = await scorers.score(response)
             if isinstance(result, float):
                 self._recovered_at = time.monotonic()
@@ -80,8 +79,7 @@ class GatewayCheck:
             if n_trials >= (N_TRIALS_BY_CHANCE if fails_at_random else N_TRIALS):
                 break
         # The controls may not reach the part of the backend that is down.
-        message = outage.message.removesuffix(BEHIND_GATEWAY)
-        return ScoringFailed(message).blame_sample(False)
+        return ScoringFailed(failure.message).blame_sample(False)
 
     async def _check_controls(self, scorers: Scorers) -> bool:
         """Return whether the controls pass. All who wait for a check share its result."""
@@ -101,3 +99,7 @@ class GatewayCheck:
             if not isinstance(await scorers.score(control), float):
                 return False
         return bool(controls)
+
+
+def _make_outage(failure: RewardError) -> NotReady:
+    return NotReady(f"{failure.message} (HTTP status 502 or 504)", kind=failure.kind)

@@ -13,7 +13,7 @@ from contextvars import Context
 
 from cluster.errors import ConfigError, RewardError, TooLong
 from cluster.rewards.judges.prompt import Prompt
-from cluster.rewards.judges.replies import TOO_LONG_REMEDY
+from cluster.rewards.judges.replies import Overflow
 
 MAX_UNCHECKED = 128
 """After this many overflows in a row, the control is sent whatever their lengths."""
@@ -77,7 +77,8 @@ class LengthControl:
         return None
 
     def _blame_judge(self, failure: TooLong) -> ConfigError:
-        rejection = failure.message.removesuffix(f"; {TOO_LONG_REMEDY}")
+        cause = failure.__cause__
+        rejection = str(cause) if isinstance(cause, Overflow) else failure.message
         control = "the shortest prompt that fitted earlier" if self._shortest else "a test chat"
         return ConfigError(
             f"{rejection}; even {control} is too long, so raise the context length of the judge's "

@@ -24,7 +24,6 @@ from typing import Any
 import psutil
 
 from cluster.config import RewardConfig, RuleConfig
-from cluster.data.failure_kinds import BEHIND_GATEWAY, OUT_OF_MEMORY, RAISED, TIMED_OUT
 from cluster.data.response import Response
 from cluster.errors import (
     ConfigError,
@@ -32,6 +31,7 @@ from cluster.errors import (
     RewardError,
     ScoringFailed,
     escape_controls,
+    get_sample_kind,
 )
 from cluster.rewards.functions.binding import BoundFunction, bind_function
 from cluster.rewards.functions.children import SignalShield
@@ -40,6 +40,7 @@ from cluster.rewards.functions.sources import PinnedImporter, Sources
 from cluster.rewards.functions.user_modules import is_user_file
 from cluster.rewards.rules import make_rule
 from cluster.rewards.workers.result_pipe import send_result
+from cluster.types import ErrorKind
 
 MAX_BATCH = 64
 """The maximum number of responses that a process has at once."""
@@ -47,6 +48,11 @@ PR_SET_PDEATHSIG = 1
 CONNECTION_ERRORS = (ConnectionRefusedError, ConnectionResetError, ConnectionAbortedError, gaierror)
 BUSY_STATUSES = (429, 503)
 GATEWAY_STATUSES = (502, 504)
+RAISED = "it raised {}; the log of the deployment Rewards says more"
+"""The error message for a reward function that raised; `{}` is the exception's class name.
+
+Scored output files store this text, and a resumed run must reproduce it, so do not reword it.
+"""
 IndexedResult = tuple[int, float | RewardError | None]
 """A pair of a response's index in its batch and its result. The result is a reward, an error, or
 None if an async reward function timed out or was cancelled."""
@@ -217,7 +223,17 @@ class _AsyncCalls:
 
 
 def make_timeout_error(timeout_s: float) -> ScoringFailed:
-    return ScoringFailed(f"{TIMED_OUT} {timeout_s:g} s (the reward's `timeout_s`)")
+    return ScoringFailed(
+        f"the rule or function returned no result within {timeout_s:g} s (the reward's "
+        "`timeout_s`)",
+        kind="timeout",
+    )
+
+
+def make_memory_limit_error() -> ScoringFailed:
+    return ScoringFailed(
+        "the rule or function exceeded its memory limit (`memory_mib`)", kind="out_of_memory"
+    )
 
 
 def _to_reward_error(error: BaseException) -> RewardError:
@@ -225,9 +241,11 @@ def _to_reward_error(error: BaseException) -> RewardError:
         known: type[RewardError] = next(
             c for c in type(error).__mro__ if c.__module__ == RewardError.__module__
         )
-        return known(error.message).blame_sample(error.sample_fault)
+        plain = known(error.message).blame_sample(error.sample_fault)
+        plain.kind = get_sample_kind(error)  # The function may pass on another service's error.
+        return plain
     if isinstance(error, MemoryError):
-        return ScoringFailed(OUT_OF_MEMORY)
+        return make_memory_limit_error()
     # The exception's text goes only to the log, because it may contain a key or a reference answer.
     line = f"cannot score a response: a reward function raised {_describe_exception(error)}"
     print(escape_controls(line), file=sys.stderr, flush=True)
@@ -237,8 +255,17 @@ def _to_reward_error(error: BaseException) -> RewardError:
         if _is_connection_error(cause) or _has_status(cause, BUSY_STATUSES):
             return NotReady(message)
     if any(_has_status(cause, GATEWAY_STATUSES) for cause in _iter_causes(error)):
-        return NotReady(message + BEHIND_GATEWAY)
-    return ScoringFailed(message).blame_sample(False)  # It may be a bug or an outage.
+        return NotReady(message, kind="gateway")
+    failure = ScoringFailed(message, kind=_find_exception_kind(error))
+    return failure.blame_sample(False)  # It may be a bug or an outage.
+
+
+def _find_exception_kind(error: BaseException) -> ErrorKind | None:
+    """Return the kind of an exception that the response's text may have caused."""
+    if type(error) is RecursionError:
+        return "recursion_error"
+    wrapped = error.__cause__ or error.__context__
+    return "value_error" if type(error) is ValueError and wrapped is None else None
 
 
 def _describe_exception(error: BaseException) -> str:

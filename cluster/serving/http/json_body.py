@@ -122,7 +122,8 @@ def _limit_structure(body: bytes) -> bytes:
     if n_bytes > FAST_PARSE_BYTES and np.count_nonzero(steps > 0) * MIN_BYTES_PER_VALUE > n_bytes:
         raise TooLong(
             "the request body has too many tiny JSON values to parse quickly (more than one object "
-            f"or list per {MIN_BYTES_PER_VALUE} bytes); send fewer conversations per request"
+            f"or list per {MIN_BYTES_PER_VALUE} bytes); send fewer conversations per request",
+            kind="body_too_large",
         )
     return body
 
