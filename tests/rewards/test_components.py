@@ -359,14 +359,14 @@ async def compute_merged(reward, calls, on_result=lambda emitted: None):
     """Score calls of (response, fields) in one request, and return the components as emitted."""
     samples = [sample for call in calls for sample in call]
     questions = [Question(("Hi", response), fields, {"own"}) for response, fields in samples]
-    ids = [(k, 0) for k, call in enumerate(calls) for _ in call]
+    numbers = [k for k, call in enumerate(calls) for _ in call]
     emitted = {}
 
     def emit(_, components):
         emitted.update(components)
         on_result(emitted)
 
-    await reward.components.compute(questions, None, ids, emit=emit)
+    await reward.components.compute(questions, None, numbers, emit=emit, calls=numbers)
     return emitted
 
 
