@@ -1,7 +1,7 @@
 """Sends what a trainer would pass to its own reward function, if the service needs it.
 
 A hook offers a sample's values by name; see `data/trainer_values.py`. The service says which names
-its functions need. Nothing is sent to a service without functions, or of an earlier release.
+its functions need. Nothing is sent to a service without functions.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cluster.data.trainer_values import (
     add_trainer_values,
 )
 from cluster.data.unsent_values import find_object, mark_objects
-from cluster.errors import IncompleteInput, InvalidInput, RewardError
+from cluster.errors import ConfigError, IncompleteInput, RewardError
 from cluster.forks import ForkSafeLock
 from cluster.serving.client.http.response import MissingRoute
 from cluster.serving.reward_state import request_reward_state
@@ -61,6 +61,7 @@ class FunctionInputs:
         self.by_source: Mapping[str, Collection[str]] = {}
         self._names: frozenset[str] = frozenset()
         self._has_answer = self._has_checked_files = False
+        self._blocked = ""
         self._seen: set[str] = set()
         self._n_asked = 0
         self._asking = ForkSafeLock()
@@ -80,7 +81,7 @@ class FunctionInputs:
         sources = self._find_doubtful(results)
         if sources or self._may_hide_function(results):
             self._ask(n_asked, sources)
-        needed = self._get_needed(sources)
+        needed = self._get_needed(sources, results)
         if needed is not None and needed <= names | {CONSIDERED}:
             return results
         return list(score(**_add_values(options, offers, needed)))
@@ -100,13 +101,19 @@ class FunctionInputs:
         sources = self._find_doubtful(results)
         if sources or self._may_hide_function(results):
             await asyncio.to_thread(self._ask, n_asked, sources)
-        needed = self._get_needed(sources)
+        needed = self._get_needed(sources, results)
         if needed is not None and needed <= names | {CONSIDERED}:
             return results
         return await score(**_add_values(options, offers, needed))
 
-    def _get_needed(self, doubtful: Collection[str]) -> frozenset[str] | None:
-        """Return the names to send, or None for all if the service did not say what it needs."""
+    def _get_needed(self, doubtful: Collection[str], results: Results) -> frozenset[str] | None:
+        """Return the names to send, or None for all if the service did not say what it needs.
+
+        Raises:
+            ConfigError: The service may have functions, but a gateway blocks their description.
+        """
+        if self._blocked and (doubtful or any(result.unrouted for result in results)):
+            raise ConfigError(f"cannot learn what the reward functions need: {self._blocked}")
         return None if doubtful and not self._has_answer else self._names
 
     def _may_hide_function(self, results: Results) -> bool:
@@ -145,19 +152,19 @@ class FunctionInputs:
                 self._names = frozenset(needed | {CONSIDERED} if by_source else ())
                 self._seen.update(by_source, sources)
                 self._has_answer = True
+                self._blocked = ""
                 if by_source and not self._has_checked_files:
                     self._warn_about_edits()
+            except ConfigError:
+                raise
             except RewardError as error:  # Scoring reports an outage.
-                has_no_route = isinstance(error.__cause__, MissingRoute)
-                self._has_answer = has_no_route or isinstance(error, InvalidInput)
-                if self._has_answer:  # The service is of an earlier release.
-                    self._names = frozenset()
-                    self._seen.update(sources)
+                self._has_answer = False
+                self._blocked = error.message if isinstance(error.__cause__, MissingRoute) else ""
             self._n_asked += 1
 
     def _warn_about_edits(self) -> None:
         self._has_checked_files = True
-        with suppress(RewardError):  # An earlier release does not report edits.
+        with suppress(RewardError):  # Scoring reports an outage.
             for line in request_reward_state(self._get_client(), ASK_TIMEOUT_S).describe_edits():
                 logger.warning("A reward function has changed, but %s.", line)
 

@@ -175,7 +175,7 @@ def _read_progress(client: Client) -> Progress:
     read = getattr(client, "_read_progress", None)
     try:
         return read(REASON_TIMEOUT_S) if read else Progress()
-    except Exception:  # The actor is swamped, lost or too old to tell.
+    except Exception:  # The actor is swamped or lost.
         return Progress()
 
 
@@ -196,5 +196,5 @@ def _describe_obstacle(client: Client, is_long: bool) -> str:
 def _describe_outages(client: Client) -> str:
     try:
         return "; ".join(request_reward_state(client, REASON_TIMEOUT_S).describe_outages())
-    except Exception:  # An earlier release does not report outages.
+    except Exception:  # The pending calls report what is wrong with the service.
         return ""

@@ -121,7 +121,7 @@ class PolledRequests:
         key = headers.get("Authorization", "").rpartition(" ")[2]
         return Poll(
             headers.get(polling.POLL_HEADER, ""),
-            # By default, clients of 0.4.0 give up after `deadline_s` without a report of progress.
+            # A client may give up after `deadline_s` without a report of progress.
             min(wait_s, self._deadline_s / 4),
             key and hashlib.sha256(key.encode()).hexdigest(),
             patience_s,

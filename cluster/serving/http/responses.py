@@ -160,7 +160,6 @@ def _render_entry(item: QueryItem, result: ScoreResult | TokenizedChat) -> dict[
 
 
 def _render_composite_fields(result: ScoreResult) -> dict[str, Any]:
-    # Details are separate because released clients reject unknown keys inside a component.
     fields = {
         "components": {name: _render_component(one) for name, one in result.components.items()},
         "failures": {

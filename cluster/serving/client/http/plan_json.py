@@ -1,8 +1,8 @@
 """The JSON form of a `RewardPlan`: which reward components a service combines, and how.
 
 `/v1/reward_plan` returns it and the HTTP clients parse it. Its `rewards` and `total` objects have
-the same keys as those sections of the config file. Settings at their defaults are omitted, so an
-older client can read the plan of a newer service unless the plan uses a newer setting.
+the same keys as those sections of the config file. Settings at their defaults are omitted, so a new
+setting needs no new protocol number.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 With `WAIT_HEADER`, a request that is unfinished after that time gets 202 and a token, and the
 service continues it. The client then polls: it sends the token in `POLL_HEADER`, with an empty list
-of conversations. A service that does not know the token, whatever its release, scores that list.
+of conversations. A service that does not know the token scores that list.
 
-A service that honours `PATIENCE_HEADER` reports `idle_s` as 0, so that each 202 counts as progress.
+The service applies the patience in `PATIENCE_HEADER`, and reports `idle_s` as 0 in that response.
 The request keeps that patience, so its polls leave the header out and learn the true progress.
 With `RECEIVED_HEADER`, a 202 also has the results that have finished after that many others.
 """
@@ -53,15 +53,18 @@ class Polling:
         """Whether the call's patience allows for polls."""
         return self._patience_s is None or self._patience_s > 0
 
-    def build_headers(self, wait_s: float, service_has_patience: bool) -> dict[str, str]:
+    def build_headers(self, wait_s: float) -> dict[str, str]:
         """Return the headers for the request or its next poll."""
-        patience = DEFAULT_PATIENCE if self._patience_s is None else f"{self._patience_s:g}"
         headers = {WAIT_HEADER: f"{wait_s:.3f}"}
-        if not (self.token and service_has_patience):
-            headers[PATIENCE_HEADER] = patience
+        if self.token:
+            headers[POLL_HEADER] = self.token
+        elif self._patience_s is None:
+            headers[PATIENCE_HEADER] = DEFAULT_PATIENCE
+        else:
+            headers[PATIENCE_HEADER] = f"{self._patience_s:g}"
         if self._wants_parts:
             headers[RECEIVED_HEADER] = str(self.n_received if self.token else 0)
-        return headers | ({POLL_HEADER: self.token} if self.token else {})
+        return headers
 
     def accept(self, token: str, n_results: int) -> None:
         """Note a 202 response."""

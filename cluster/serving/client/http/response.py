@@ -8,13 +8,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from cluster.errors import MAX_RETRY_AFTER_S, NotReady, Unauthorized, error_of
+from cluster.errors import MAX_RETRY_AFTER_S, NotReady, RewardError, Unauthorized, error_of
 from cluster.serving import wire
 from cluster.serving.calls import ScoreResult
 from cluster.types import ModelInfo, Score
 
 DEFAULT_RETRY_AFTER_S = 1.0
-REWARD_PLAN_PATH = "/v1/reward_plan"
+GATEWAY_STATUSES = (408, 429, 502, 503, 504)
+"""The statuses with which a reverse proxy reports a temporary failure, in a body of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,14 +55,17 @@ def parse_control_response(url: str, path: str, response: HttpResponse) -> Mappi
     error = wire.get_error_record(body)
     if response.status in (401, 403):
         reason = f": {error['message']}" if "message" in error else ""
-        raise Unauthorized(f"{url} rejected the API key{reason}")
+        raise Unauthorized(f"{url} rejected the API key for {path}{reason}")
     if response.status == 404:
         raise make_missing_path_error(url, path, error)
     if response.status != 200:
         summary = f"{url}{path} returned {response.status}"
-        if not error:
-            raise NotReady(summary)
-        raise error_of(str(error.get("code")), f"{summary}: {error.get('message')}")
+        failure: RewardError = NotReady(summary)
+        if error:
+            failure = error_of(str(error.get("code")), f"{summary}: {error.get('message')}")
+        if response.status in GATEWAY_STATUSES:
+            failure.__cause__ = Unavailable(path)
+        raise failure
     return body
 
 
@@ -97,7 +101,11 @@ def list_versions(body: Mapping[str, Any], results: Sequence[ScoreResult]) -> di
 
 
 class MissingRoute(LookupError):
-    """The `__cause__` of a NotReady for a 404: the URL is wrong, or the service is too old."""
+    """The `__cause__` of a NotReady for a 404: the URL is wrong, or a gateway blocks the path."""
+
+
+class Unavailable(Exception):
+    """The `__cause__` of an error from a service that is starting or busy."""
 
 
 def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> NotReady:
@@ -105,12 +113,8 @@ def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> No
 
     `error` is the `error` object of the response body, or empty if the body has none.
     """
-    reason = error.get("message", "the URL must end with the application's route_prefix")
-    if path == REWARD_PLAN_PATH:
-        reason = (
-            f"{reason}. If the URL is correct, the service is too old for reward_plan(); "
-            f"{wire.UPGRADE_SERVICE}"
-        )
+    remedy = "the URL must end with the application's route_prefix, and a gateway must pass it on"
+    reason = error.get("message", remedy)
     not_ready = NotReady(f"the server at {url} has no {path}: {reason}")
     not_ready.__cause__ = MissingRoute(path)
     return not_ready

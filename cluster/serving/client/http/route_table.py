@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from cluster.errors import NotReady
-from cluster.serving.client.http.response import HttpResponse
+from cluster.serving.client.http.response import HttpResponse, Unavailable
 
 STARTUP_GRACE_S = 60.0
 """Seconds to wait for a service that shows no sign of starting, so the address may be wrong."""
@@ -43,7 +43,9 @@ def make_unrouted_error(
 ) -> NotReady:
     """Return the exception for `response`, the 404 of Serve's proxy, given its route `table`."""
     if is_starting(response, table):
-        return NotReady(f"the service at {url} is not ready: {STARTING}; try again")
+        error = NotReady(f"the service at {url} is not ready: {STARTING}; try again")
+        error.__cause__ = Unavailable(url)
+        return error
     prefixes = f", one of: {', '.join(table.parse_json())}" if table.status == 200 else ""
     error = NotReady(
         f"the server at {url} has no {path}: unless the application is still starting, the URL "

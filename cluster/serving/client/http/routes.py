@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from cluster.serving.client.http.response import REWARD_PLAN_PATH
 from cluster.serving.deadline import check_deadline
 from cluster.serving.progress import DEFAULT_PATIENCE_S
 
@@ -16,7 +15,7 @@ IS_SLEEPING_ROUTE = ("GET", "/is_sleeping")
 READY_ROUTE = ("GET", "/readyz")
 MODEL_ROUTE = ("GET", "/v1/model")
 STATUS_ROUTE = ("GET", "/v1/status")
-REWARD_PLAN_ROUTE = ("GET", REWARD_PLAN_PATH)
+REWARD_PLAN_ROUTE = ("GET", "/v1/reward_plan")
 FUNCTION_INPUTS_ROUTE = ("GET", "/v1/function_inputs")
 REWARD_STATE_ROUTE = ("GET", "/v1/reward_state")
 JSON_HEADERS = {"Content-Type": "application/json"}
