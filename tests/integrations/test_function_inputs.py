@@ -6,10 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from cluster.data.response import parse_response
-from cluster.errors import InvalidInput, NotReady, RewardError
+from cluster.errors import ConfigError, NotReady, RewardError
 from cluster.integrations.function_inputs import FunctionInputs
 from cluster.rewards.functions.binding import bind_function
 from cluster.rewards.plan import make_failed_component
+from cluster.serving.client.http.response import make_missing_path_error
 from cluster.types import Component
 
 SOURCE = "call reward:f"
@@ -85,10 +86,15 @@ def test_a_redeployed_function_gets_its_new_column(is_async, before, error):
     assert service.call_hook(is_async) == 1
 
 
-def test_an_earlier_release_gets_nothing():
-    service = Service("own", InvalidInput("no such method"))
-    assert service.call_hook(False) == 0
-    assert service.sent == [{}]
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_function_is_not_scored_without_its_values_behind_a_gateway(is_async):
+    blocked = make_missing_path_error("http://gateway", "/v1/function_inputs", {})
+    service = Service("with_column", blocked)
+    with pytest.raises(ConfigError, match="has no /v1/function_inputs"):
+        service.call_hook(is_async)
+
+    service.error = None
+    assert service.call_hook(is_async) == 1
 
 
 def test_only_a_function_that_uses_an_object_fails():

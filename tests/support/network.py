@@ -145,7 +145,7 @@ class Network:
 async def score_through(post, chats, patience_s=None, **options):
     """Score with an `AsyncHttpClient` whose requests go to `await post(body, headers)`."""
 
-    async def request(method, url, timeout_s, data, headers):
+    async def request(method, url, timeout_s, data, headers, params):
         body = data if isinstance(data, bytes) else b"".join([chunk async for chunk in data])
         async with asyncio.timeout(timeout_s):
             return await post(body, headers)

@@ -53,7 +53,7 @@ def remote(ray_cluster, encoder, monkeypatch):
     disconnect()
 
 
-def test_the_variables_apply_only_without_an_application_on_this_ray(remote, plain_app, caplog):
+def test_the_variables_apply_unless_an_application_is_passed(remote, plain_app, caplog):
     with remote.running():
         assert connect() == connect(url=remote.url, key=KEY) == RewardService().client
         assert connect(plain_app) != connect()

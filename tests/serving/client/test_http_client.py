@@ -22,20 +22,20 @@ from support.http_server import behaving, listening
 from support.network import score_through
 
 from cluster import AsyncHttpClient, HttpClient, Score, errors
-from cluster.config import ClusterConfig, HttpConfig, TransformConfig
+from cluster.config import ClusterConfig, TransformConfig
 from cluster.config.loader import parse_config
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
 from cluster.lab.virtual_time import advance_clock
 from cluster.offline import service_watch
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.client.http.polling import POLL_BODY
-from cluster.serving.http.app import build_http_app
+from cluster.serving.protocol_number import STAMP
 
 CHAT = ("Hi", "Hello!")
 LARGE = ("Hi", "x" * 6_000_000)  # larger than the socket buffers
 KEY = "a-key-of-this-test"
 SCORE = dataclasses.asdict(made_score(0.5))
-RESULTS = json.dumps({"results": [SCORE]}).encode()
+RESULTS = json.dumps({**STAMP, "results": [SCORE]}).encode()
 RAW_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(RESULTS), RESULTS)
 small_and_large = pytest.mark.parametrize("chat", [CHAT, LARGE], ids=["small", "large"])
 
@@ -223,10 +223,9 @@ def test_the_reward_plan_redacts_the_credentials_in_a_judges_options(url, scorer
     assert HttpClient(url).reward_plan() == make_plan(options=make_options("<redacted>"))
 
 
-def test_a_service_without_the_reward_plan_route_is_reported_as_too_old(connect, listen, scorer):
-    old_service = listen(build_http_app(scorer, HttpConfig()))
-    with pytest.raises(NotReady, match=r"too old for reward_plan\(\); upgrade the service"):
-        connect(old_service).reward_plan()
+def test_a_route_that_a_gateway_blocks_is_named(connect, listen):
+    with pytest.raises(NotReady, match=r"has no /v1/reward_plan: .* a gateway must pass it on"):
+        connect(listen(Response("Not Found", 404))).reward_plan()
 
 
 def test_reward_plan_raises_at_its_deadline(connect, unresponsive_address):
@@ -237,10 +236,10 @@ def test_reward_plan_raises_at_its_deadline(connect, unresponsive_address):
 def test_an_unreadable_reward_plan_is_an_error_and_never_none():
     for body in ({}, {"plan": 5}, {"plan": {"rewards": {"a": 5}}}):
         with pytest.raises(NotReady, match=NOT_A_SERVICE):
-            make_mock_client(httpx.Response(200, json=body)).reward_plan()
+            make_mock_client(httpx.Response(200, json=STAMP | body)).reward_plan()
     newer = {"plan": {"id": "x", "rewards": {"a": {"novel": 1}}, "total": {}}}
     with pytest.raises(ConfigError, match=r"(?s)upgrade the client.*novel"):
-        make_mock_client(httpx.Response(200, json=newer)).reward_plan()
+        make_mock_client(httpx.Response(200, json=STAMP | newer)).reward_plan()
 
 
 def test_ready_and_model_report_an_available_or_unavailable_service(url, scorer):
@@ -270,7 +269,8 @@ def make_mock_client(response, **options):
 
 NOT_A_SERVICE = "is not a reward service"
 INVALID_RESULTS = ([], [0.5], [None], ["reward"], [{"reward": 1.0}], [SCORE, SCORE])
-INVALID_BODIES = ("[]", "[" * 100_000, json.dumps({"results": [SCORE | {"reward": float("nan")}]}))
+NOT_FINITE = {**STAMP, "results": [SCORE | {"reward": float("nan")}]}
+INVALID_BODIES = ("[]", "[" * 100_000, json.dumps(NOT_FINITE))
 INVALID_RESPONSES = [
     (httpx.ConnectError("refused"), NotReady, "after retrying for 0 s: refused"),
     (httpx.Response(500, text="<html>"), NotReady, f"{NOT_A_SERVICE}: it returned 500"),
@@ -282,7 +282,7 @@ INVALID_RESPONSES = [
     (httpx.Response(400, json={"error": {"code": ["x"], "message": 3}}), errors.RewardError, "3"),
     *((httpx.Response(200, text=text), NotReady, NOT_A_SERVICE) for text in INVALID_BODIES),
     *(
-        (httpx.Response(200, json={"results": each}), NotReady, NOT_A_SERVICE)
+        (httpx.Response(200, json={**STAMP, "results": each}), NotReady, NOT_A_SERVICE)
         for each in INVALID_RESULTS
     ),
 ]
@@ -331,15 +331,14 @@ def test_a_wrong_prefix_fails_after_a_minute(listen):
 
 
 @pytest.mark.parametrize("table", [*STARTING_ROUTES, OTHER_ROUTES])
-def test_a_starting_service_is_not_taken_for_an_old_one(connect, listen, table, monkeypatch):
+def test_a_run_waits_for_the_settings_of_a_starting_service(connect, listen, table, monkeypatch):
     monkeypatch.setattr(service_watch, "RETRY_INTERVAL_S", 0)
-    body = json.dumps({"plan": None, **dataclasses.asdict(INFO)})
+    body = json.dumps({**STAMP, "plan": None, **dataclasses.asdict(INFO)})
     client = connect(f"{listen(make_starting_proxy(table, 3, body))}/rm")
     for call in (client.model, client.reward_plan):
         with pytest.raises(NotReady, match="one of" if table == OTHER_ROUTES else "not started"):
             call()
     settings = service_watch.ServiceWatch(client, "rm", 60).settings
-    assert settings.is_plan_known is True
     assert settings.model.model == INFO.model
 
 
@@ -398,7 +397,7 @@ def test_a_large_call_is_split_and_split_again_when_the_connection_breaks():
         sizes.append(len(json.loads(request.content)["conversations"]))
         if len(sizes) in (2, 3):
             raise httpx.WriteError("broken pipe")
-        return httpx.Response(200, json={"results": [SCORE] * sizes[-1]})
+        return httpx.Response(200, json={**STAMP, "results": [SCORE] * sizes[-1]})
 
     own = httpx.Client(base_url="http://x", transport=httpx.MockTransport(respond))
 

@@ -11,6 +11,7 @@ from typing import Any
 from cluster.errors import MAX_RETRY_AFTER_S, NotReady, RewardError, Unauthorized, error_of
 from cluster.serving import wire
 from cluster.serving.calls import ScoreResult
+from cluster.serving.protocol_number import STAMP, check_reply
 from cluster.types import ModelInfo, Score
 
 DEFAULT_RETRY_AFTER_S = 1.0
@@ -45,13 +46,30 @@ class HttpResponse:
         return min(max(seconds, 0.05), MAX_RETRY_AFTER_S)
 
 
+def check_protocol(url: str, status: int, body: Mapping[str, Any], is_answer: bool) -> None:
+    """Raise ConfigError if a service of another protocol, and not a gateway, sent this response.
+
+    `is_answer` says whether the body has the form of the route's own answer.
+    """
+    # Serve's proxy and a job's port write these errors in the service's format, without a stamp.
+    is_gateways = status in (401, 403, 404, *GATEWAY_STATUSES)
+    is_native_error = "request_id" in body and "item" in wire.get_error_record(body)
+    is_stamped = isinstance(body.get("protocol"), int)
+    if is_stamped or is_answer or (is_native_error and not is_gateways):
+        check_reply(body, f"the reward service at {url}")
+
+
 def parse_control_response(url: str, path: str, response: HttpResponse) -> Mapping[str, Any]:
     """Return the JSON object of a response from a route other than `/v1/score`.
 
     Raises:
-        RewardError: `Unauthorized`, `NotReady`, or the error that the service reports.
+        RewardError: `Unauthorized`, `NotReady`, `ConfigError` for another protocol, or the error
+            that the service reports.
     """
     body = response.parse_json()
+    is_json = bool(body) or response.body in (b"", b"{}")
+    is_answer = response.status == 200 and is_json and "error" not in body
+    check_protocol(url, response.status, body, is_answer)
     error = wire.get_error_record(body)
     if response.status in (401, 403):
         reason = f": {error['message']}" if "message" in error else ""
@@ -66,7 +84,17 @@ def parse_control_response(url: str, path: str, response: HttpResponse) -> Mappi
         if response.status in GATEWAY_STATUSES:
             failure.__cause__ = Unavailable(path)
         raise failure
-    return body
+    if not is_answer:
+        raise make_foreign_error(url, response)
+    return {key: value for key, value in body.items() if key not in STAMP}
+
+
+def make_foreign_error(url: str, response: HttpResponse) -> NotReady:
+    """Return the exception for a response that no reward service would send."""
+    return NotReady(
+        f"{url} is not a reward service: it returned {response.status} with an unexpected body; "
+        "check the URL and any proxy"
+    )
 
 
 def parse_model(url: str, body: Mapping[str, Any]) -> ModelInfo:
