@@ -119,7 +119,7 @@ def result_to_record(result: ScoreResult) -> Record:
         record["steps"] = [asdict(step) for step in result.steps]
     else:
         error = {"code": result.code, "message": result.message}
-        record = {"error": error | {"sample_fault": result.sample_fault}}
+        record = {"error": error | {"sample_fault": result.sample_fault, "kind": result.kind}}
         if result.limit_was_met:
             record["error"]["limit_was_met"] = True
     record["components"] = {name: asdict(one) for name, one in result.components.items()}
@@ -176,7 +176,7 @@ def error_from_record(record: Mapping[str, Any]) -> RewardError:
     """Convert the `error` object of a response or result to the matching `RewardError`."""
     code = record.get("code", RewardError.code)
     message = record.get("message", "the service returned an error without a message")
-    error = error_of(str(code), str(message), record.get("sample_fault"))
+    error = error_of(str(code), str(message), record.get("sample_fault"), record.get("kind"))
     if record.get("limit_was_met"):
         error.limit_was_met = True
     return error

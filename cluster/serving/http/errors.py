@@ -54,6 +54,8 @@ TRANSIENT_STATUSES = (429, 503, 504)
 def render_error(error: RewardError) -> dict[str, Any]:
     """Return an error as the JSON object `{code, message, item}`, as the native API does."""
     record = {"code": error.code, "message": escape_invalid_utf8(error.message), "item": error.item}
+    if error.kind:
+        record["kind"] = error.kind
     if error.limit_was_met:
         record["limit_was_met"] = True
     override = sample_fault_override(error)

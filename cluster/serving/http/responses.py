@@ -163,9 +163,9 @@ def _render_composite_fields(result: ScoreResult) -> dict[str, Any]:
     fields = {
         "components": {name: _render_component(one) for name, one in result.components.items()},
         "failures": {
-            name: {"sample_fault": one.sample_fault, "substitute": one.substitute}
+            name: _render_failure(one)
             for name, one in result.components.items()
-            if one.sample_fault is not None or one.substitute is not None
+            if one.kind or one.sample_fault is not None or one.substitute is not None
         },
         "component_settings": {
             name: one.settings for name, one in result.components.items() if one.settings
@@ -176,6 +176,11 @@ def _render_composite_fields(result: ScoreResult) -> dict[str, Any]:
         "unrouted": result.unrouted,
     }
     return {name: value for name, value in fields.items() if value}
+
+
+def _render_failure(component: Component) -> dict[str, Any]:
+    kind = {"kind": component.kind} if component.kind else {}
+    return {"sample_fault": component.sample_fault, "substitute": component.substitute, **kind}
 
 
 def _render_component(component: Component) -> dict[str, Any]:

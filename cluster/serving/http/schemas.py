@@ -291,6 +291,13 @@ SampleFault = Annotated[
         "for all others."
     ),
 ]
+Kind = Annotated[
+    str | None,
+    Field(
+        description="The cause, if clients treat it differently from others with its code.",
+        examples=["timeout"],
+    ),
+]
 
 
 class ComponentFailure(BaseModel):
@@ -304,6 +311,7 @@ class ComponentFailure(BaseModel):
             "component, from its `if_failed` setting."
         ),
     ] = None
+    kind: Kind = None
 
 
 Failures = Annotated[
@@ -419,6 +427,7 @@ class ErrorDetail(BaseModel):
             "of its job have met."
         ),
     ] = None
+    kind: Kind = None
 
 
 class Failed(ResultPosition):

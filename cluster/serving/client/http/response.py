@@ -80,7 +80,8 @@ def parse_control_response(url: str, path: str, response: HttpResponse) -> Mappi
         summary = f"{url}{path} returned {response.status}"
         failure: RewardError = NotReady(summary)
         if error:
-            failure = error_of(str(error.get("code")), f"{summary}: {error.get('message')}")
+            message = f"{summary}: {error.get('message')}"
+            failure = error_of(str(error.get("code")), message, kind=error.get("kind"))
         if response.status in GATEWAY_STATUSES:
             failure.__cause__ = Unavailable(path)
         raise failure

@@ -18,7 +18,7 @@ MAX_NAME_CHARS = 100
 
 def name_largest_part(error: TooLong, item: bytes) -> TooLong:
     """Return the error of a lone sample, which is `item` as JSON, with what takes up its bytes."""
-    if " body" not in error.message:  # The limit is on tokens, to which fields do not add.
+    if error.kind != "body_too_large":  # The limit is on tokens, to which fields do not add.
         return error
     conversation = json.loads(item)
     own, from_trainer = split_trainer_values(conversation.pop("fields", {}))
@@ -30,7 +30,7 @@ def name_largest_part(error: TooLong, item: bytes) -> TooLong:
             f": its conversation has {_count_bytes(conversation)}, and its largest field, "
             f"`{name[:MAX_NAME_CHARS]}`, has {n_bytes}"
         )
-    return TooLong(message).blame_sample(error.sample_fault)
+    return TooLong(message, kind=error.kind).blame_sample(error.sample_fault)
 
 
 def _find_largest(fields: Mapping[str, Any], max_parts: int = MAX_NAME_PARTS) -> tuple[str, int]:
