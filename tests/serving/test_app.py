@@ -1,16 +1,19 @@
 """Building the application for Ray's `serve run`: config errors, GPUs and API keys."""
 
+import os
 import signal
 import sys
 from unittest.mock import Mock, call
 
 import pytest
 import ray
+from ray.exceptions import RaySystemError
 from ray.serve.exceptions import RayServeException
 from support.serve_command import run
 from support.serving import SHIPPED, config_file
 
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
+from cluster.errors import ConfigError
 from cluster.serving import app
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.api_keys import (
@@ -18,7 +21,7 @@ from cluster.serving.http.api_keys import (
     KEY_DIGESTS_SETTING,
     KEYS_VARIABLE,
 )
-from cluster.serving.runtime import serve_run
+from cluster.serving.runtime import ray_private, serve_run
 
 
 @pytest.mark.parametrize(
@@ -31,11 +34,43 @@ from cluster.serving.runtime import serve_run
     ],
 )
 def test_an_invalid_config_is_rejected_by_key_without_starting_ray(monkeypatch, args, message):
+    args = args | {"engine": {"model": "tiny", **args.get("engine", {})}}
     monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": 1.0})
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: pytest.fail("it would start a Ray"))
     with pytest.raises(RayServeException, match=message):
         app.build(args)
+
+
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [
+        ({}, "no model was specified"),
+        ({"engine": {"model": "tiny"}}, "Give `serve run` a config file"),
+        ({"engine": {"model": "tiny"}, "replica": {"shared_gpus": [0]}}, "a config file"),
+    ],
+)
+def test_a_build_before_ray_has_started_says_what_is_missing(monkeypatch, args, message):
+    not_started = Mock(side_effect=RaySystemError("Ray has not been started yet."))
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray, "cluster_resources", not_started)
+    monkeypatch.setattr(ray, "nodes", not_started)
+
+    with pytest.raises(RayServeException, match=message):
+        app.build(args)
+
+
+@pytest.mark.parametrize(
+    ("has_check", "has_token", "cause"),
+    [(False, True, "checks no token there"), (True, False, "this cluster has no token")],
+)
+def test_a_proxy_that_needs_open_replica_ports_is_refused(monkeypatch, has_check, has_token, cause):
+    monkeypatch.setattr("ray.serve._private.constants.RAY_SERVE_PROXY_USE_GRPC", True)
+    monkeypatch.setattr(ray_private, "replicas_check_token", lambda: has_check)
+    monkeypatch.setattr(ray_private, "requires_token", lambda: has_token)
+
+    with pytest.raises(ConfigError, match=f"{cause}.* RAY_SERVE_PROXY_USE_GRPC=0"):
+        app.assemble(ClusterConfig(engine=EngineConfig(model="tiny", device="cpu")))
 
 
 @pytest.mark.parametrize(
@@ -88,11 +123,14 @@ def test_only_serve_run_is_recognized_as_serve_run():
     ],
 )
 def test_serve_run_is_stopped_only_if_no_application_is_serving(monkeypatch, mode, serves, signals):
-    command = Mock()
+    command = Mock(**{"children.return_value": [], "cmdline.return_value": ["serve", "run"]})
+    job = ray_private.Job(ended=False, ip="10.0.0.1", pid=os.getpid())
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(worker=Mock(mode=mode)))
     monkeypatch.setattr(serve_run, "_has_running_replica", lambda: serves)
-    monkeypatch.setattr(serve_run, "_find_serve_run_processes", lambda: [command])
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: job.ip)
+    monkeypatch.setattr(serve_run, "list_jobs", lambda: {"01": job})
+    monkeypatch.setattr(serve_run.psutil, "Process", lambda _: command)
     monkeypatch.setattr(serve_run, "LOG_DELAY_S", 0.0)
     serve_run.stop_serve_run("no GPU")
     assert command.send_signal.mock_calls == signals

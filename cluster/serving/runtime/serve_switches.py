@@ -32,7 +32,9 @@ class Default(NamedTuple):
 
 
 DEFAULTS = (
-    # Serve's proxy would fail a response of over 4 MiB.
+    # Serve's proxy would need a port in each replica; see `ray_replica_port.py`.
+    Default((GRPC,), PROXY_GRPC, "0"),
+    # A call over gRPC would fail above 4 MiB.
     Default(
         (THROUGHPUT, GRPC, PROXY_GRPC), "RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH", str(2**31 - 1)
     ),

@@ -15,6 +15,7 @@ from ray.dashboard.consts import DASHBOARD_METRIC_PORT
 from support.serve_command import own_environment, python
 
 from cluster.errors import NotReady
+from cluster.serving.runtime import ray_files
 from cluster.serving.runtime.ray_patches import AGENT_PORTS, disable_auto_init, reserve_agent_ports
 from cluster.serving.runtime.ray_session import find_address, join, require_app, start
 from cluster.serving.runtime.registry import get_registry_dir, list_services, register_service
@@ -97,6 +98,7 @@ def test_ray_is_started_again_after_a_startup_timeout(monkeypatch):
         Exception("node timed out during startup."),
         Mock(address_info={"session_dir": "s"}),
     ]
+    monkeypatch.setattr(ray_files, "get_session_dir", lambda: None)
     with patch("ray.init", side_effect=attempts) as init:
         assert start(num_cpus=1) == Path("s", "logs")
     assert init.call_count == 2

@@ -69,12 +69,12 @@ def import_serve(*others):
 
 
 def bind_replicas_to_loopback():
-    """The service does this only on a Ray cluster that it has started."""
+    """Only the service's own replicas keep their gRPC servers off the network."""
     try:
-        from cluster.serving.runtime import ray_patches
+        from cluster.serving.runtime import ray_replica_port
     except ImportError:  # a trainer's environment may lack the service
         return
-    ray_patches._bind_grpc_to_loopback()
+    ray_replica_port.redirect_grpc_servers("127.0.0.1:0")
 
 
 def exit_unless_awaited(listener):
