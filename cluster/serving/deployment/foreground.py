@@ -130,6 +130,10 @@ def serve_until_signalled(
         if owns_ray:
             stack.enter_context(ray_watch.raising_on_death())
         stack.enter_context(_interrupt_on_signals())
+        ray_address = ray.get_runtime_context().gcs_address
+        if owns_ray:  # Before the model loads, or a hook would take another service of this user.
+            names = [app.name for app in schema.applications]
+            stack.enter_context(register_service(ray_address, names, _get_url(schema)))
         started = time.monotonic()
         submit = partial(deploy if owns_ray else _deploy_beside_others, echo=echo)
         start_service(schema, submit, timeout_s, echo)
@@ -142,7 +146,6 @@ def serve_until_signalled(
                 echo(line)
         for line in describe_service(schema):
             echo(line)
-        ray_address = ray.get_runtime_context().gcs_address
         stop_hint = "Press Ctrl-C to stop." if owns_ray else _describe_how_to_stop(ray_address)
         echo(f"Serving {_describe_endpoint(schema)}, {access}, Ray at {ray_address}. {stop_hint}")
         if not blocking:
@@ -151,9 +154,6 @@ def serve_until_signalled(
             echo("Showing the service's errors until Ctrl-C; pass --non-blocking to exit instead.")
         if owns_ray and os.environ.get("RAY_AUTH_MODE") == "token":
             echo(ray_session.format_token_instructions(ray_address))
-        if owns_ray:
-            names = [app.name for app in schema.applications]
-            stack.enter_context(register_service(ray_address, names, _get_url(schema)))
         with contextlib.suppress(KeyboardInterrupt):
             _wait_for_signal()
         if owns_ray:
