@@ -1,12 +1,13 @@
 # Serves FsfairX-LLaMA3-RM in bfloat16, as its model card does, with one GPU per replica.
 #   reward-cluster serve serve_config.yaml                    on a machine with GPUs
 #   reward-cluster serve serve_config.yaml --address auto     on this machine's running Ray cluster
-#   serve run serve_config.yaml                               with Ray's own command
+#   RAY_AUTH_MODE=token serve run serve_config.yaml           with Ray's own command
 # Without a GPU: reward-cluster serve --local.
 
 proxy_location: HeadOnly
 http_options:
-  # For TLS and limits on headers, connections and slow clients, use a proxy: ops/haproxy.cfg.
+  # Without API keys, the service answers only its own user.
+  # For TLS and limits on headers and slow clients, set keys and use a proxy: ops/haproxy.cfg.
   # A non-loopback host requires API keys (REWARD_CLUSTER_KEYS or args.http.keys_file) or
   # args.http.open_to_network. REWARD_CLUSTER_ADMIN_KEYS restricts /sleep and /wake_up.
   host: 127.0.0.1

@@ -1,6 +1,6 @@
 # Serves FsfairX-LLaMA3-RM on vLLM, with one GPU per replica.
 #   reward-cluster config vllm > vllm.yaml    then set py_executable below
-#   reward-cluster serve vllm.yaml            or: serve run vllm.yaml
+#   reward-cluster serve vllm.yaml            or: RAY_AUTH_MODE=token serve run vllm.yaml
 # For autoscaling and API keys, see `reward-cluster config serve --example`.
 
 proxy_location: HeadOnly

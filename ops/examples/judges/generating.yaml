@@ -1,8 +1,9 @@
 # A judge that generates its verdict, on the same Ray cluster and port as the reward service.
 # Ray Serve LLM runs it. /opt/vllm is an environment with vLLM, pyarrow, pandas, jsonref, mmh3 and
 # ray[serve], at the cluster's versions of Ray and Python.
-#   serve run ops/examples/judges/generating.yaml
+#   RAY_AUTH_MODE=token serve run ops/examples/judges/generating.yaml
 
+proxy_location: HeadOnly
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 logging_config: {enable_access_log: false}
 applications:
