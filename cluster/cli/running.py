@@ -42,11 +42,16 @@ def service_options(command: F) -> F:
             show_default="$RAY_ADDRESS, or auto",
             help="Ray cluster that runs the service; `auto` finds the one on this machine.",
         ),
-        click.option("--app", metavar="NAME", show_default=APP, help="Serve application name."),
+        click.option(
+            "--app",
+            metavar="NAME",
+            show_default=f"$REWARD_CLUSTER_APP, or {APP}",
+            help="Serve application name.",
+        ),
         click.option(
             "--url",
             metavar="URL",
-            show_default="$REWARD_CLUSTER_URL, if no Ray cluster has the application",
+            show_default="$REWARD_CLUSTER_URL, without --app or --address",
             help="Ask the service at this URL instead of joining Ray.",
         ),
         api_key_option("API key for HTTP."),

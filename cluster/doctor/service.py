@@ -9,12 +9,11 @@ from contextlib import contextmanager
 from dataclasses import fields
 from typing import Any
 
-from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.doctor.check import Check, State, run_check
 from cluster.errors import DeadlineExceeded, IncompleteInput, NotReady, RewardError
+from cluster.serving.client.command_search import find_for_command
 from cluster.serving.client.http.client import HttpClient, fetch_status
 from cluster.serving.client.identity import JOB_VARIABLE
-from cluster.serving.client.locate import find_service
 from cluster.serving.faulty_replica import FaultyReplica
 from cluster.serving.running_service import open_ray_service
 from cluster.serving.runs.job import DOCTOR_JOB
@@ -68,8 +67,11 @@ def app_checks(app: str, key: str | None = None) -> Iterator[Check]:
     url = None
 
     def describe() -> str:
-        nonlocal url
-        if url := find_service(app):
+        nonlocal url, key
+        service = find_for_command(app, key=key)
+        url = service.url
+        key = service.key
+        if url:
             return f"{app!r} is served at {url}"
         from cluster.serving.runtime.ray_session import require_app
 
@@ -138,7 +140,7 @@ def scoring_check(score: Scorer) -> Check:
             [result] = score([TEST_CHAT])
         if isinstance(result, IncompleteInput):
             return f"the service responds, but the test chat lacks fields or a group: {result}"
-        if isinstance(result, RewardError) and result.message == JUDGE_AS_REWARD_MESSAGE:
+        if isinstance(result, RewardError) and result.kind == "judge_as_reward":
             return "the model responds; it serves hosted judges, and has no reward of its own"
         if isinstance(result, RewardError):
             raise result

@@ -13,7 +13,7 @@ from cluster.data.trainer_values import split_trainer_values
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ScoringFailed
 from cluster.integrations import service, verl_metrics, verl_settings
-from cluster.serving.client import locate
+from cluster.serving.client import local_search
 from cluster.serving.http.app import build_http_app
 from cluster.serving.replica.backends import fake_reward
 from cluster.types import Component, Score
@@ -64,7 +64,8 @@ def url(scorer, monkeypatch):
     app = build_http_app(scorer, HttpConfig(), inspector=scorer)
     with listening(app) as (host, port), socket.socket() as silent:
         silent.bind((host, 0))
-        monkeypatch.setattr(locate, "DEFAULT_URL", "http://{}:{}".format(*silent.getsockname()))
+        default_url = "http://{}:{}".format(*silent.getsockname())
+        monkeypatch.setattr(local_search, "DEFAULT_URL", default_url)
         monkeypatch.setenv("REWARD_CLUSTER_URL", f"http://{host}:{port}")
         service.hook_service.cache_clear()
         get_reward_log.cache_clear()

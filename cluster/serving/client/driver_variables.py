@@ -1,4 +1,4 @@
-"""Gives a hook in a Ray worker the variables of the command that started the trainer.
+"""Gives a hook or client in a Ray worker the variables of the command that started the trainer.
 
 The workers of a running Ray cluster have the environment of `ray start`. Without the trainer's
 variables, a hook would silently score with another service or adapter than the user named.
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from cluster.serving.names import APP_VARIABLE, JOB_PREFIX, KEY_VARIABLE, URL_VARIABLE
+from cluster.serving.names import APP_VARIABLE, KEY_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime.connected_ray import (
     get_connected_ray,
     is_ray_inherited,
@@ -29,29 +29,28 @@ VARIABLES = (
     *("REWARD_CLUSTER_PATIENCE_S", "REWARD_CLUSTER_MAX_FAILURE_RATE", "REWARD_CLUSTER_MASKED_TEXT"),
 )
 PLAIN_JOB_PREFIX = "plain-job/"
-"""Marks in the GCS a Ray job that is known not to be under `reward-cluster run`."""
+"""Marks in the GCS a Ray job whose driver has none of `VARIABLES`."""
 READ_TIMEOUT_S = 120.0
 """Seconds for Ray to start a worker on the driver's node."""
 
 
-def adopt_driver_variables(only_under_run: bool = False, *, is_quick: bool = False) -> None:
+def adopt_driver_variables() -> None:
     """In a Ray worker, set each of `VARIABLES` that only the job's driver has.
 
-    The variables that `reward-cluster run` has set replace the worker's. With `is_quick`, another
-    node is asked only if this Ray cluster has the service of a job.
+    The variables that `reward-cluster run` has set replace the worker's.
     """
     ray = get_connected_ray()
     if ray and not is_ray_inherited():
         from cluster.serving.runtime.ray_private import get_worker_mode
 
         if get_worker_mode() == ray.WORKER_MODE:
-            _adopt(ray.get_runtime_context().get_job_id(), only_under_run, is_quick)
+            _adopt(ray.get_runtime_context().get_job_id())
 
 
 @cache
-def _adopt(job: str, only_under_run: bool, is_quick: bool) -> None:
+def _adopt(job: str) -> None:
     try:
-        found = _fetch_driver_variables(job, only_under_run, is_quick)
+        found = _fetch_driver_variables(job)
     except Exception as error:  # The trainer may have any version of Ray.
         logger.warning(
             "Cannot read the variables of the trainer's command (%r). If it has %s or other "
@@ -61,8 +60,6 @@ def _adopt(job: str, only_under_run: bool, is_quick: bool) -> None:
         return
     if RUN_VARIABLE in found:
         os.environ.update({name: found[name] for name in JOB_VARIABLES if name in found})
-    elif only_under_run:
-        return
     own = {name: os.environ[name] for name in VARIABLES if name in os.environ}
     names_service = any(map(own.get, SERVICE_VARIABLES))
     for name, value in found.items():
@@ -76,16 +73,11 @@ def _adopt(job: str, only_under_run: bool, is_quick: bool) -> None:
             )
 
 
-def _fetch_driver_variables(job: str, only_under_run: bool, is_quick: bool) -> dict[str, str]:
+def _fetch_driver_variables(job: str) -> dict[str, str]:
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    from cluster.serving.runtime.ray_private import (
-        get_gcs_value,
-        list_gcs_keys,
-        list_jobs,
-        put_gcs_value,
-    )
+    from cluster.serving.runtime.ray_private import get_gcs_value, list_jobs, put_gcs_value
 
     driver = list_jobs()[job]
     read = _make_reader(VARIABLES)
@@ -93,16 +85,14 @@ def _fetch_driver_variables(job: str, only_under_run: bool, is_quick: bool) -> d
         return {}
     if driver.ip == ray.util.get_node_ip_address():  # type: ignore[no-untyped-call]
         return read(driver.pid)
-    if is_quick and not list_gcs_keys(JOB_PREFIX):
-        return {}
-    if only_under_run and get_gcs_value(PLAIN_JOB_PREFIX + job):
+    if get_gcs_value(PLAIN_JOB_PREFIX + job):
         return {}  # Hundreds of workers would each start a task.
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
     ids = [n["NodeID"] for n in nodes if n["Alive"] and n["NodeManagerAddress"] == driver.ip]
     if not ids:
         return {}
     resource = f"node:{driver.ip}"
-    share = 0.05 if only_under_run else 0.001  # It limits the processes that start at once.
+    share = 0.05  # It limits the processes that start at once.
     # Either strategy keeps the task out of the trainer's placement group.
     options: dict[str, Any] = {"scheduling_strategy": "DEFAULT", "resources": {resource: share}}
     available = ray.available_resources()
@@ -112,7 +102,7 @@ def _fetch_driver_variables(job: str, only_under_run: bool, is_quick: bool) -> d
     found: dict[str, str] = ray.get(
         task.options(**options).remote(driver.pid), timeout=READ_TIMEOUT_S
     )
-    if RUN_VARIABLE not in found:
+    if not found:
         put_gcs_value(PLAIN_JOB_PREFIX + job, b"1")
     return found
 

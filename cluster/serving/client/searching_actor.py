@@ -1,6 +1,6 @@
 """The client actor of a job that has connected before its service exists.
 
-It keeps the first service that appears: the application on its Ray, or else that application over
+It keeps the first service that appears: the application on its Ray, or else the user's own over
 HTTP on the driver's machine.
 """
 
@@ -50,8 +50,8 @@ class SearchingBackend:
         self._attempt = CachedCall(self._search_once, 0.0)
         self._n_waiting = 0
         self._reason = (
-            f"there is no application {search.app!r} on this Ray cluster or the driver's machine; "
-            f"start the service, or set {URL_VARIABLE} to its address"
+            f"there is no application {search.app!r} on this Ray cluster, and none of yours on the "
+            f"driver's machine; start the service, or set {URL_VARIABLE} to its address"
         )
 
     def prepare(self) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from cluster.serving.autoscaling.decision import label_job
-from cluster.serving.runs.job import DOCTOR_JOB, is_replaced_curve
+from cluster.serving.runs.job import is_replaced_curve
 from cluster.serving.runs.summary import RunSummary
 from cluster.serving.runs.views import JOB_ACTIVE_S
 from cluster.serving.status.snapshots import Snapshot
@@ -67,8 +67,7 @@ def list_jobs(now: Snapshot) -> list[JobCurves]:
         job.idle_s = max(0.0, now.epoch_s - ended_at)
         pause_s = job.idle_s - blocked_s
         job.is_active = pause_s < _estimate_lapse_s(job) and not is_replaced_curve(name)
-    found = [job for job in jobs.values() if job.name != DOCTOR_JOB]  # 0.8.0 keeps its history.
-    return sorted(found, key=lambda job: (not job.is_active, job.label))
+    return sorted(jobs.values(), key=lambda job: (not job.is_active, job.label))
 
 
 def _measure_blockage_s(now: Snapshot) -> float:

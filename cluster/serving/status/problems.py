@@ -53,7 +53,7 @@ def _list_problems(now: Snapshot) -> Iterator[str]:
         )
     for warning in now.reward_warnings:
         remedy = ". Its samples wait until it works again; check its server or code."
-        yield warning.rstrip(".") + remedy if _is_outage(warning) else warning
+        yield warning.rstrip(".") + remedy if warning in now.reward_outages else warning
     yield from _describe_faulty(now)
     yield from now.full_disks
     models = filter(None, (*now.models, now.standby_model))
@@ -119,8 +119,3 @@ def _describe_unresponsive(now: Snapshot) -> Iterator[str]:
             f"{subject}, so {effect}. Serve replaces a hung process by itself. If this recurs, "
             "look for memory or CUDA errors in the service's log."
         )
-
-
-def _is_outage(warning: str) -> bool:
-    """Return whether one of `reward_warnings` is about a reward that fails."""
-    return " is failing and being retried: " in warning

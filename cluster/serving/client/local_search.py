@@ -1,0 +1,103 @@
+"""Finds the user's own service on this machine, over HTTP. Works without Ray.
+
+A service that is found under an application's name is that application, and not whichever one has
+the port.
+"""
+
+from __future__ import annotations
+
+import time
+from urllib.parse import urlsplit
+
+from cluster.errors import ConfigError, NotReady
+from cluster.serving.client.contract import PROBE_TIMEOUT_S
+from cluster.serving.client.http.response import HttpResponse
+from cluster.serving.client.http.routes import DEFAULT_URL
+from cluster.serving.client.own_url import OwnUrl
+from cluster.serving.names import APP, URL_VARIABLE
+from cluster.serving.runtime.registry import list_services
+
+POLL_INTERVAL_S = 0.5
+
+
+def find_local_url(app: str | None, timeout_s: float) -> OwnUrl | None:
+    """Return the URL of the application `app`, or None. The service need not be ready.
+
+    Without `app`, it is the default application, or else the one without a route prefix. The
+    function waits up to `timeout_s` seconds while Serve has no application yet.
+    """
+    url = choose_local_url(app)
+    try:
+        url.check_owner()
+        return _probe(url, app, timeout_s)
+    except (ConfigError, ConnectionError):
+        return None
+
+
+def choose_local_url(app: str | None) -> OwnUrl:
+    """Return where to look: at the service that `reward-cluster serve` runs, or the default port.
+
+    Raises:
+        NotReady: Several services match, and none of them has the default port.
+    """
+    apps = {each.http: each.apps for each in list_services() if each.http}
+    urls = [url for url in apps if (app or APP) in apps[url]]
+    if not (urls or app):
+        urls = list(apps)
+    default_port = urlsplit(DEFAULT_URL).port
+    urls = [url for url in urls if urlsplit(url).port == default_port] or urls
+    if len(urls) > 1:
+        raise NotReady(
+            f"you run several services on this machine; set {URL_VARIABLE} to one of "
+            f"{', '.join(urls)}"
+        )
+    return OwnUrl(urls[0] if urls else DEFAULT_URL)
+
+
+def describe_absence(app: str | None) -> str:
+    """Say where `find_local_url` has looked in vain, and what the user can do."""
+    wanted = f"application {app!r}" if app else "service"
+    return (
+        f"no {wanted} of yours responds at {choose_local_url(app)}; start one with "
+        f"`reward-cluster serve`. For another user's or another machine's, set {URL_VARIABLE}"
+    )
+
+
+def _probe(url: OwnUrl, app: str | None, timeout_s: float) -> OwnUrl | None:
+    from cluster.serving.client.address import Address, httpx  # Hooks on Ray work without httpx.
+
+    end = time.monotonic() + timeout_s
+    hooks = Address.parse(url, None).make_event_hooks()
+    client = httpx.Client(
+        base_url=url, timeout=PROBE_TIMEOUT_S, trust_env=False, verify=False, event_hooks=hooks
+    )
+
+    def get(path: str) -> HttpResponse:
+        sent = client.get(path)
+        return HttpResponse(sent.status_code, sent.content)
+
+    with client:
+        while True:
+            try:
+                routes = get("/-/routes")
+                if (prefix := _find_prefix(routes, app or APP)) is not None:
+                    return OwnUrl(url + prefix)
+                if app is None and _is_reward_service(get("/readyz")):
+                    return url
+                is_starting = routes.status == 503 or routes.body == b"{}"
+            except httpx.ReadTimeout:  # Serve holds a request until the Ingress has started.
+                is_starting = True
+            except httpx.HTTPError:
+                return None
+            if not is_starting or time.monotonic() >= end:
+                return None
+            time.sleep(POLL_INTERVAL_S)
+
+
+def _find_prefix(routes: HttpResponse, app: str) -> str | None:
+    table = routes.parse_json() if routes.status == 200 else {}
+    return next((prefix.rstrip("/") for prefix, name in table.items() if name == app), None)
+
+
+def _is_reward_service(ready: HttpResponse) -> bool:
+    return ready.status == 200 or (ready.status == 503 and "error" in ready.parse_json())
