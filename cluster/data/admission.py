@@ -56,6 +56,11 @@ class Admission:
         self._images = ImageTable()
         self.n_values = self.n_chars = 0
 
+    @property
+    def n_media_bytes(self) -> int:
+        """The size of the data URIs and other texts that digests have replaced so far."""
+        return self._images.n_bytes
+
     def admit(self, conversation: Any, fields: Any = None) -> Sample | RewardError:
         """Return the measured sample, or the error if it or its `fields` exceed a limit.
 

@@ -11,7 +11,7 @@ import hashlib
 import io
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -76,9 +76,13 @@ class ImageTable:
     """Replaces the media of one call by digests, and keeps the images that came as data URIs.
 
     A digest that the caller sends stands for an earlier image of the call, if there is one.
+
+    Attributes:
+        n_bytes: The size of the sources that came as text. Each copy counts, as it takes memory.
     """
 
     def __init__(self) -> None:
+        self.n_bytes = 0
         self._digests: dict[int, tuple[Any, str]] = {}
         self._uris: dict[str, str] = {}
 
@@ -103,6 +107,8 @@ class ImageTable:
             # Holding a reference to the value keeps its id from being reused.
             digest = _compute_digest(value)
             self._digests[id(value)] = value, digest
+            if isinstance(value, str):
+                self.n_bytes += len(value)
             if is_data_uri(value):
                 self._uris.setdefault(digest, value)
         return self._digests[id(value)][1]
@@ -113,6 +119,11 @@ class ImageEncoder:
 
     def __init__(self) -> None:
         self._uris: dict[Any, tuple[Any, str]] = {}
+
+    @property
+    def n_bytes(self) -> int:
+        """The size of the data URIs that have been made so far."""
+        return sum({id(uri): len(uri) for _, uri in self._uris.values()}.values())
 
     def encode(self, sources: Sequence[Any]) -> list[str]:
         """Return the data URIs of one sample's PIL images, uint8 arrays, files or URIs.
@@ -140,7 +151,7 @@ class ImageEncoder:
 
     def _encode(self, source: Any, share: int) -> str:
         value = unwrap_source(source)
-        key = value if isinstance(value, str | bytes) else id(value), share
+        key = _identify(value), share
         if key not in self._uris:
             try:
                 self._uris[key] = value, _encode(value, share)
@@ -152,6 +163,39 @@ class ImageEncoder:
                     "a PIL image, an image file's bytes or local path, or a base64 data URI"
                 ) from None
         return self._uris[key][1]
+
+
+def estimate_uri_bytes(samples: Iterable[Sequence[Any]]) -> int:
+    """Estimate what an `ImageEncoder` makes of the sources of each sample, without reading them.
+
+    Pixels count as uncompressed, and an image that samples share counts once.
+    """
+    seen: set[Hashable] = set()
+    total = 0
+    for sources in samples:
+        new = {_identify(value): value for value in map(unwrap_source, sources)}
+        sizes = [_estimate_uri_bytes(value) for key, value in new.items() if key not in seen]
+        total += min(sum(sizes), MAX_IMAGE_BYTES)
+        seen.update(new)
+    return total
+
+
+def _estimate_uri_bytes(value: Any) -> int:
+    n_bytes = 0
+    with suppress(Exception):  # The encoder reports what is wrong with a source.
+        if isinstance(value, str) and value.startswith("data:"):
+            return len(value)
+        if isinstance(value, str):
+            n_bytes = os.path.getsize(value.removeprefix("file://"))
+        elif _is_pil(value):
+            n_bytes = value.width * value.height * len(value.getbands())
+        else:
+            n_bytes = memoryview(value).nbytes
+    return _count_uri_bytes(n_bytes)
+
+
+def _identify(value: Any) -> Hashable:
+    return value if isinstance(value, str | bytes) else id(value)
 
 
 def unwrap_source(source: Any) -> Any:
@@ -262,7 +306,11 @@ def to_rgb(image: Any) -> Any:
 
 
 def _fits(data: bytes | bytearray, share: int) -> bool:
-    return len(data) * 4 // 3 + 32 <= share
+    return _count_uri_bytes(len(data)) <= share
+
+
+def _count_uri_bytes(n_file_bytes: int) -> int:
+    return n_file_bytes * 4 // 3 + 32
 
 
 def _to_uri(kind: str, data: bytes | bytearray) -> str:

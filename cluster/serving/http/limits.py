@@ -62,7 +62,8 @@ class BodyReader:
 def _make_body_size_error(max_bytes: int) -> TooLong:
     return TooLong(
         f"the request body has more than {max_bytes} bytes; send fewer conversations per request, "
-        "or raise http.max_body_bytes"
+        "or raise http.max_body_bytes",
+        kind="body_too_large",
     )
 
 
@@ -128,8 +129,9 @@ class RequestLimit:
         if n_requests and n_tokens > self._max_tokens:
             raise self._reject(
                 key,
-                "too many tokens are in flight in other requests; retry later, or raise "
-                "http.max_tokens_per_request, which also limits the total over all requests",
+                "too many tokens are in flight in other requests, counting images by their size; "
+                "retry later, or raise http.max_tokens_per_request, which also limits the total "
+                "over all requests",
             )
         if self._tickets.pop(key, None) == self._turn:
             self._turn = math.inf

@@ -55,7 +55,7 @@ class ScoreQuery:
     Attributes:
         items: The conversations to score, in order.
         samples: The admitted sample of each item, or its error.
-        min_tokens: A lower bound on the request's tokens, for admission control.
+        min_text_tokens: A lower bound on the tokens of the request's text.
         deadline_s: The timeout, in seconds from now.
         model: The `model` field of a compatible API, which may name an adapter.
         own_deadline_s: The body's `deadline_s`, which `http.deadline_s` has not capped.
@@ -64,11 +64,12 @@ class ScoreQuery:
         patience_s: The patience that a polling client has stated.
         is_merged: See `CallOptions`.
         calls: The number of each item's call, or empty.
+        n_media_bytes: The size of the request's data URIs.
     """
 
     items: list[QueryItem]
     samples: list[Sample | RewardError]
-    min_tokens: int
+    min_text_tokens: int
     priority: int
     deadline_s: float
     transforms: tuple[TransformConfig, ...] = ()
@@ -86,6 +87,17 @@ class ScoreQuery:
     patience_s: float | None = None
     is_merged: bool = False
     calls: Sequence[int] = ()
+    n_media_bytes: int = 0
+
+    @property
+    def min_tokens(self) -> int:
+        """The request's size for admission control. A byte of media counts as a character.
+
+        A client that polls limits its own images, by priority. If they counted here, one step would
+        fill the Ingress, and keep urgent calls and other jobs out.
+        """
+        n_media_bytes = 0 if self.is_polled else self.n_media_bytes
+        return self.min_text_tokens + n_media_bytes // CHARS_PER_TOKEN
 
     def with_headers(self, headers: Mapping[str, str]) -> ScoreQuery:
         """Add what the request's headers say about the caller. Raises InvalidInput."""
@@ -137,8 +149,7 @@ class ScoreQuery:
 def parse_score_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
     """Parse a body of /v1/score. Raises InvalidInput or TooLong.
 
-    This package's clients add `calls` to a merged request, with the number of each entry's call. It
-    is not a header, because an earlier release must reject it rather than mix the calls' groups.
+    This package's clients add `calls` to a merged request, with the number of each entry's call.
     """
     public = {key: value for key, value in body.items() if key != "calls"}
     reject_unknown_keys(public, set(schemas.ScoreRequest.model_fields))
@@ -263,6 +274,7 @@ def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpCon
         job_name=check_job_name(body.get("job")),
         per_turn=per_turn,
         own_deadline_s=own_deadline_s,
+        n_media_bytes=admission.n_media_bytes,
     )
 
 
