@@ -1,12 +1,10 @@
 """Images, video and audio in messages: where they are, and how they are replaced or removed.
 
 A validated message has its text in `content`, and a list of sources under each of `MEDIA_KEYS` that
-it uses. Every earlier release rejects those keys, so none scores such a message without its media.
-Nothing here reads a source; `images` does.
+it uses. Nothing here reads a source; `images` does.
 
 If its images were parts, `PLACES_KEY` has for each the [start, end] of the text that it replaces:
-the separator between two text parts, or nothing. Only a model reads it, and earlier releases ignore
-it.
+the separator between two text parts, or nothing. Only a model reads it.
 """
 
 from __future__ import annotations

@@ -204,7 +204,7 @@ def _read_data_uri(uri: str) -> bytes:
     if not is_data_uri(uri):
         raise IncompleteInput(
             "the model needs the pixels of each image, and the service opens no path or URL; send "
-            "base64 data URIs, or use a hook or client of this release, which encodes them"
+            "base64 data URIs, also in a future, or use a hook or client, which encodes them"
         )
     try:
         return base64.b64decode(uri.partition(",")[2] + "==")

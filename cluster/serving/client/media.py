@@ -2,41 +2,80 @@
 
 Media travels as digests. Only the images that a model or judge is to see travel as data URIs. The
 reward plan says which those are, or the model's description for a call that bypasses the plan.
-Both are fetched only for calls that have media.
+Both are fetched only for calls that have media. A call with data URIs first waits for its turn in
+the client's `ImageBudget`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from cluster.data.images import ImageEncoder, ImageTable
-from cluster.data.media import contains_media, find_media, list_images, map_media
+from cluster.data.images import ImageEncoder, ImageTable, estimate_uri_bytes
+from cluster.data.media import find_media, list_images, map_media
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
-from cluster.errors import InvalidInput
-from cluster.serving.calls import CallOptions
+from cluster.errors import InvalidInput, NotReady
+from cluster.serving.calls import CallOptions, ScoreResult
+from cluster.serving.client.image_budget import ImageBudget, Ticket
 from cluster.serving.deadline import cap_wait_s
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
-    from cluster.types import ModelInfo
+    from cluster.serving.client.contract import AsyncClient, Client
 
 PLAN_TTL_S = 5.0
 PLAN_TIMEOUT_S = 10.0
 
 Fetch = Callable[[float], "RewardPlan | None"]
-AsyncFetch = Callable[[float], Awaitable["RewardPlan | None"]]
-Describe = Callable[[], "ModelInfo"]
-AsyncDescribe = Callable[[], Awaitable["ModelInfo"]]
 
 
-class _KnownPlan:
-    """The service's reward plan as it was last fetched.
+class TooManyImages(Exception):
+    """The images of a call exceed the `max_bytes` that it was prepared with."""
+
+
+class PreparedCall:
+    """A call with media, from its wait until it has results.
+
+    Attributes:
+        items: The items as they are sent. One whose images cannot be sent is an error.
+        errors: The results of a call that has waited in vain and must not be sent, or empty.
+    """
+
+    def __init__(self, items: list[Any], budget: ImageBudget, ticket: Ticket) -> None:
+        self.items = items
+        self.options = ticket.options
+        self._budget = budget
+        self._ticket = ticket
+
+    @property
+    def errors(self) -> list[ScoreResult]:
+        error = self._ticket.error
+        if isinstance(error, NotReady):
+            raise NotReady(error.message) from error.__cause__
+        return [error.at(i) for i in range(len(self.items))] if error else []
+
+    def compute_wait_s(self) -> float:
+        """Return how long to wait before asking again, or 0 to go on."""
+        return self._budget.compute_wait_s(self._ticket) if self._ticket.n_bytes else 0.0
+
+    def set_encoded(self, items: list[Any], n_bytes: int) -> None:
+        """Take the items as they are sent, and the size of their data URIs."""
+        self.items = items
+        self._budget.resize(self._ticket, n_bytes)
+
+    def finish(self, results: Sequence[ScoreResult]) -> None:
+        """Let the next calls go. A stream calls this with each result, as its reader may pause."""
+        self._budget.leave(self._ticket, results)
+
+
+class _Media:
+    """A client's images in flight, and the service's reward plan as it was last fetched.
 
     Attributes:
         is_known: Whether any fetch has succeeded. If not, scoring waits for the service or fails.
@@ -48,6 +87,12 @@ class _KnownPlan:
     model_sees: bool | None = None
     _fetched_at = -math.inf
     _described_at = -math.inf
+
+    def __init__(self) -> None:
+        self._budget = ImageBudget()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), ()
 
     @property
     def _is_stale(self) -> bool:
@@ -62,7 +107,29 @@ class _KnownPlan:
         has_time = deadline is None or deadline > time.monotonic() + PLAN_TIMEOUT_S
         return has_time and time.monotonic() > self._described_at + PLAN_TTL_S
 
-    def _reduce(self, items: Sequence[Any], options: CallOptions) -> list[Any]:
+    def _estimate_bytes(self, items: Sequence[Any], options: CallOptions) -> int:
+        """Return the expected size of a call's data URIs, which is 0 only if it has none."""
+        rows = options.fields or [{}] * len(items)
+        return estimate_uri_bytes(
+            _list_images(Sample.of(item))
+            for item, row in zip(items, rows, strict=True)
+            if self._needs_images(options, row)
+        )
+
+    @contextmanager
+    def _queue(self, items: list[Any], ticket: Ticket) -> Iterator[PreparedCall]:
+        try:
+            if ticket.n_bytes:
+                self._budget.enter(ticket)
+            yield PreparedCall(items, self._budget, ticket)
+        except NotReady as error:
+            self._budget.leave(ticket, raised=error)
+            raise
+        finally:
+            self._budget.leave(ticket)
+
+    def _encode(self, call: PreparedCall) -> None:
+        options = call.options
         table = ImageTable()
         encoder = ImageEncoder()
         is_known = self.model_sees is not None if self._bypasses_plan(options) else self.is_known
@@ -72,10 +139,11 @@ class _KnownPlan:
                 encoded = catch_invalid(_encode_images, sample, table, encoder)
                 if is_known or not isinstance(encoded, InvalidInput):
                     return encoded
-            return map_media(sample, lambda _, source: table.digest(source), keeps_places=False)
+            return _digest_media(sample, table)
 
-        rows = options.fields or [{}] * len(items)
-        return [reduce(Sample.of(item), row) for item, row in zip(items, rows, strict=True)]
+        rows = options.fields or [{}] * len(call.items)
+        items = [reduce(Sample.of(item), row) for item, row in zip(call.items, rows, strict=True)]
+        call.set_encoded(items, encoder.n_bytes)
 
     def _needs_images(self, options: CallOptions, fields: Mapping[str, Any]) -> bool:
         if self._bypasses_plan(options):
@@ -88,23 +156,28 @@ class _KnownPlan:
         return not isinstance(names, InvalidInput) and self.plan.shows_images(names)
 
 
-class ClientMedia(_KnownPlan):
+class ClientMedia(_Media):
     """The media of a blocking client's calls.
 
-    The methods take the client's `reward_plan` and `model`. Keeping them would make a reference
-    cycle, and a dropped client would then not close its connections.
+    The methods take the client. Keeping it would make a reference cycle, and a dropped client would
+    then not close its connections.
     """
 
+    @contextmanager
     def prepare(
-        self, fetch: Fetch, describe: Describe, items: list[Any], options: CallOptions
-    ) -> list[Any]:
-        """Return the items as they are sent. One whose images cannot be sent becomes an error."""
-        if not any(map(contains_media, items)):
-            return items
-        self.refresh(fetch, options.deadline)
-        if self._bypasses_plan(options):
-            self.refresh_model(describe, options.deadline)
-        return self._reduce(items, options)
+        self, client: Client, items: list[Any], options: CallOptions
+    ) -> Iterator[PreparedCall]:
+        """Wait for a call's turn and encode it. Its images count as in flight during the block."""
+        self._refresh_all(client, options)
+        woken = threading.Event()
+        ticket = Ticket(self._estimate_bytes(items, options), options, woken.set)
+        with self._queue(items, ticket) as call:
+            while wait_s := call.compute_wait_s():
+                woken.wait(wait_s)
+            if not call.errors:
+                self._refresh_all(client, options)
+                self._encode(call)
+            yield call
 
     def refresh(self, fetch: Fetch, deadline: float | None = None) -> None:
         """Fetch the plan if it may be outdated. A failure leaves the last one."""
@@ -114,40 +187,76 @@ class ClientMedia(_KnownPlan):
                 self.is_known = True
             self._fetched_at = time.monotonic()
 
-    def refresh_model(self, describe: Describe, deadline: float | None = None) -> None:
-        """Find out whether the model sees images. A failure leaves the last answer."""
-        if self._should_describe(deadline):
-            with suppress(Exception):
-                self.model_sees = describe().images
-            self._described_at = time.monotonic()
-
-
-class AsyncClientMedia(_KnownPlan):
-    """The asyncio version of `ClientMedia`."""
-
-    async def prepare(
-        self, fetch: AsyncFetch, describe: AsyncDescribe, items: list[Any], options: CallOptions
-    ) -> list[Any]:
-        if not any(map(contains_media, items)):
-            return items
-        await self._refresh(fetch, options.deadline)
+    def _refresh_all(self, client: Client, options: CallOptions) -> None:
+        self.refresh(client.reward_plan, options.deadline)
         if self._bypasses_plan(options) and self._should_describe(options.deadline):
             with suppress(Exception):
-                self.model_sees = (await describe()).images
+                self.model_sees = client.model().images
             self._described_at = time.monotonic()
-        return await asyncio.to_thread(self._reduce, items, options)
 
-    async def _refresh(self, fetch: AsyncFetch, deadline: float | None) -> None:
+
+class AsyncClientMedia(_Media):
+    """The asyncio version of `ClientMedia`. Clients in several event loops may share it."""
+
+    @asynccontextmanager
+    async def prepare(
+        self,
+        client: AsyncClient,
+        items: list[Any],
+        options: CallOptions,
+        max_bytes: float = math.inf,
+    ) -> AsyncIterator[PreparedCall]:
+        """See `ClientMedia.prepare`. Raises TooManyImages before any wait for a turn."""
+        await self._refresh_all(client, options)
+        n_bytes = self._estimate_bytes(items, options)
+        if n_bytes > max_bytes:
+            raise TooManyImages
+        loop = asyncio.get_running_loop()
+        woken = asyncio.Event()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(woken.set)
+
+        with self._queue(items, Ticket(n_bytes, options, wake, loop)) as call:
+            while wait_s := call.compute_wait_s():
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s):
+                        await woken.wait()
+            if not call.errors:
+                await self._refresh_all(client, options)
+                await asyncio.to_thread(self._encode, call)
+            yield call
+
+    async def _refresh_all(self, client: AsyncClient, options: CallOptions) -> None:
         if self._is_stale:
             with suppress(Exception):
-                self.plan = await fetch(cap_wait_s(deadline, PLAN_TIMEOUT_S))
+                self.plan = await client.reward_plan(cap_wait_s(options.deadline, PLAN_TIMEOUT_S))
                 self.is_known = True
             self._fetched_at = time.monotonic()
+        if self._bypasses_plan(options) and self._should_describe(options.deadline):
+            with suppress(Exception):
+                self.model_sees = (await client.model()).images
+            self._described_at = time.monotonic()
+
+
+def digest_media(items: Sequence[Any]) -> list[Any]:
+    """Return conversations with a digest in place of each source of media."""
+    table = ImageTable()
+    return [_digest_media(Sample.of(item), table) for item in items]
+
+
+def _digest_media(sample: Sample, table: ImageTable) -> Any:
+    return map_media(sample, lambda _, source: table.digest(source), keeps_places=False)
+
+
+def _list_images(sample: Sample) -> list[Any]:
+    return list_images(message for _, message in find_media(sample))
 
 
 def _encode_images(sample: Sample, table: ImageTable, encoder: ImageEncoder) -> Any:
     """Return a conversation with its images as data URIs. Raises InvalidInput."""
-    uris = iter(encoder.encode(list_images(message for _, message in find_media(sample))))
+    uris = iter(encoder.encode(_list_images(sample)))
     return map_media(
         sample, lambda key, each: next(uris) if key == "images" else table.digest(each)
     )
