@@ -5,14 +5,12 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from cluster.types import Stored
-
 RECENT_S = 3600.0
 """Seconds for which a fault raises the alert, and delays further replacements on its GPU."""
 
 
 @dataclass(frozen=True, slots=True)
-class FaultyReplica(Stored):
+class FaultyReplica:
     """A replica that has failed the known-answer check. Times are seconds since the epoch.
 
     Attributes:

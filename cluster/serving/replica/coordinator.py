@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 from cluster.config import EngineConfig
-from cluster.serving.control.published_weights import Published
+from cluster.serving.control.published_weights import Published, open_published_record
 from cluster.serving.control.sleeping import Sleep, SleepRecord
 from cluster.serving.faulty_replica import FaultyReplica
 from cluster.serving.names import BATCHER, REPLICA
@@ -24,7 +24,7 @@ from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_patches import get_unchecked_handle, route_on_current_loop
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
 
-T = TypeVar("T")
+T = TypeVar("T", str, str | None)
 Fetch = Callable[[EngineConfig], EngineConfig]
 LoadTicket = tuple[float, str]
 """A replica's place in a rolling update: (time, random id). Replicas load the new model one at a
@@ -46,7 +46,7 @@ class ReplicaCoordinator:
         self.ticket: LoadTicket | None = None
         self._app = app
         self._sleep = SleepRecord(app)
-        self._published = AppRecord(app, "weights")
+        self._published = open_published_record(app)
         self._standby = StandbyRecord(app)
 
     def read_sleep(self) -> Sleep:
@@ -66,7 +66,8 @@ class ReplicaCoordinator:
         """
         published = self.read_published()
         if published is None or loaded.problem or not loaded.is_missing(published):
-            self._standby.write(served, version, config, published)
+            part = published.parts[-1].id if published else ""
+            self._standby.write(served, version, config, part)
 
     def fetch_pinned(self, config: EngineConfig, fetch: Fetch) -> EngineConfig:
         """Download the model and adapters, and return `config` pinned to their Hub commits.
@@ -89,8 +90,8 @@ class ReplicaCoordinator:
         return replace(resolved, revision=revision, adapters=adapters)
 
     def _pin_name(self, scope: str, requested: T, resolved: T) -> T:
-        record = AppRecord(self._app, f"commit/{scope}@{requested}")
-        if resolved != requested and record.get() is None:
+        record = AppRecord(self._app, f"commit/{scope}@{requested}", str)
+        if resolved and resolved != requested and record.get() is None:
             record.put(resolved)
         return record.get() or resolved
 

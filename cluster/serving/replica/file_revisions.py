@@ -46,6 +46,15 @@ class FileRevisions:
             )
 
 
+@dataclass(frozen=True, slots=True)
+class _Loaded:
+    """The files that a replica has loaded under one code version and one `user_config`."""
+
+    version: str
+    config: WeightsConfig | None
+    files: FileRevisions
+
+
 class DeployedFiles:
     """Stores an application's `FileRevisions` for replicas that restart. Methods block on the GCS.
 
@@ -55,17 +64,18 @@ class DeployedFiles:
     """
 
     def __init__(self, app: str, version: str) -> None:
-        self._record = AppRecord(app, f"files/{__version__}")
+        self._record = AppRecord(app, f"files/{__version__}", _Loaded)
         self._version = version
 
     def read(self, config: WeightsConfig | None) -> FileRevisions | None:
         """Return the files that were last loaded, unless the deployment has changed since."""
-        deployment, files = self._record.get() or (None, None)
-        return files if deployment == (self._version, config) else None
+        last = self._record.get()
+        if last is None or (last.version, last.config) != (self._version, config):
+            return None
+        return last.files
 
     def write(self, config: WeightsConfig | None, loaded: LoadedWeights) -> None:
-        deployment = self._version, config
-        self._record.put((deployment, FileRevisions.of(loaded)))
+        self._record.put(_Loaded(self._version, config, FileRevisions.of(loaded)))
 
     def clear(self) -> None:
-        self._record.put(None)
+        self._record.delete()

@@ -1,44 +1,70 @@
-"""Per-application values stored in Ray's GCS, so that they survive process restarts."""
+"""Per-application values stored in Ray's GCS, so that they survive process restarts.
+
+They are JSON, because an upgrade in place hands them to a release whose classes may have moved.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+import json
+from functools import cache
+from typing import Any, Generic, TypeVar
+
+from pydantic import TypeAdapter
 
 from cluster.errors import InvalidInput, NotReady
 from cluster.rewards.plan import NO_MODEL_MESSAGE
 from cluster.serving.names import BATCHER, REPLICA
-from cluster.serving.protocol import from_bytes, to_bytes
 from cluster.serving.runtime.ray_private import (
+    delete_gcs_value,
     get_deployment_start_ms,
     get_gcs_value,
     put_gcs_value,
 )
 from cluster.serving.runtime.ray_session import guard_serve_call
 
+T = TypeVar("T")
 
-class AppRecord:
+KEY_PREFIX = "record/"
+
+
+class AppRecord(Generic[T]):
     """A named value that belongs to one application. All methods block on the GCS.
 
-    The value lasts as long as the application has the deployment `owner`.
+    The value has the type `kind`, and lasts as long as the application has the deployment `owner`.
     """
 
-    def __init__(self, app: str, name: str, owner: str = REPLICA) -> None:
+    def __init__(self, app: str, name: str, kind: type[T], owner: str = REPLICA) -> None:
+        self._kind: Any = kind
         self._owner = owner
         self._app = app
-        self._key = f"{name}/{app}"
+        self._key = f"{KEY_PREFIX}{name}/{app}"
         self._created_at_ms: int | None = None
 
-    def get(self) -> Any:
+    def get(self) -> T | None:
         """Return the stored value, or None if none was stored since the application was created."""
-        stored = get_gcs_value(self._key)
+        return self.decode(get_gcs_value(self._key))
+
+    def put(self, value: T) -> None:
+        """Store the value, or raise NotReady if the application does not exist."""
+        put_gcs_value(self._key, self.encode(value))
+
+    def delete(self) -> None:
+        delete_gcs_value(self._key)
+
+    def encode(self, value: T) -> bytes:
+        """Return the stored form of a value."""
+        plain = _get_adapter(self._kind).dump_python(value, mode="json")
+        return json.dumps({"created_at_ms": self.get_created_at_ms(), "value": plain}).encode()
+
+    def decode(self, stored: bytes | None) -> T | None:
+        """Read the output of `encode`. Return None for none, or for a deleted application's."""
         if stored is None:
             return None
-        created_at_ms, value = from_bytes(stored)
-        return value if created_at_ms == self.get_created_at_ms() else None
-
-    def put(self, value: Any) -> None:
-        """Store the value, or raise NotReady if the application does not exist."""
-        put_gcs_value(self._key, to_bytes((self.get_created_at_ms(), value)))
+        record = json.loads(stored)
+        if record["created_at_ms"] != self.get_created_at_ms():
+            return None
+        value: T = _get_adapter(self._kind).validate_python(record["value"])
+        return value
 
     def get_created_at_ms(self) -> int:
         """Return the application's creation time in milliseconds.
@@ -56,6 +82,11 @@ class AppRecord:
                     "start it with `reward-cluster serve`"
                 )
         return self._created_at_ms
+
+
+@cache
+def _get_adapter(kind: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)
 
 
 def find_app_created_at_ms(app: str, deployment: str = REPLICA) -> int | None:

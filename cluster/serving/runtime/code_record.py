@@ -5,11 +5,12 @@ The first replica to load the files decides what all run, including those that s
 
 from __future__ import annotations
 
+import json
+from base64 import b64decode, b64encode
 from collections.abc import Mapping
 
 from cluster.rewards.functions.sources import Sources
 from cluster.serving.names import REWARDS
-from cluster.serving.protocol import from_bytes, to_bytes
 from cluster.serving.runtime import ray_private
 from cluster.serving.runtime.ray_session import guard_serve_call
 
@@ -35,12 +36,11 @@ class CodeRecord:
     def get(self) -> Code | None:
         """Return the code, or None if no replica has stored any."""
         stored = ray_private.get_gcs_value(self.key)
-        code: Code | None = None if stored is None else from_bytes(stored)
-        return code
+        return None if stored is None else _decode(stored)
 
     def setdefault(self, code: Code) -> Code:
         """Store `code` unless another replica was first, and return what is stored."""
-        ray_private.put_gcs_value(self.key, to_bytes(code), overwrite=False)
+        ray_private.put_gcs_value(self.key, _encode(code), overwrite=False)
         stored = self.get()
         keys = ray_private.list_gcs_keys(self._prefix)
         if self._fetch_key() == self.key:
@@ -54,3 +54,21 @@ class CodeRecord:
             target = ray_private.get_deployment_target(self._app, REWARDS)
         version = target and (target.version, (target.user_config or {}).get(DEPLOYED_AT))
         return f"{self._prefix}{created_at_ms}/{self._plan_id}/{version}"
+
+
+def _encode(code: Code) -> bytes:
+    functions, error = code
+    texts = {
+        name: {path: b64encode(source).decode() for path, source in sources.items()}
+        for name, sources in functions.items()
+    }
+    return json.dumps({"functions": texts, "error": error}).encode()
+
+
+def _decode(stored: bytes) -> Code:
+    record = json.loads(stored)
+    functions = {
+        name: {path: b64decode(text) for path, text in texts.items()}
+        for name, texts in record["functions"].items()
+    }
+    return functions, record["error"]

@@ -5,8 +5,7 @@ from __future__ import annotations
 import time
 
 from cluster.serving.faulty_replica import FaultyReplica
-from cluster.serving.protocol import from_bytes, to_bytes
-from cluster.serving.runtime.app_record import AppRecord
+from cluster.serving.runtime.app_record import KEY_PREFIX, AppRecord
 from cluster.serving.runtime.ray_private import (
     delete_gcs_value,
     get_gcs_value,
@@ -25,21 +24,20 @@ class FaultRecord:
     """
 
     def __init__(self, app: str) -> None:
-        self._prefix = f"faulty-replicas/{app}/#"
-        self._app = AppRecord(app, "faulty-replicas")
+        self._prefix = f"{KEY_PREFIX}faulty-replicas/{app}/#"
+        self._app = AppRecord(app, "faulty-replicas", FaultyReplica)
 
     def read(self) -> list[FaultyReplica]:
         """Return the faults of the last day, oldest first. Raises NotReady if Serve is silent."""
         keys = list_gcs_keys(self._prefix)
-        stored = map(from_bytes, filter(None, map(get_gcs_value, keys)))
-        own = (fault for created, fault in stored if created == self._app.get_created_at_ms())
+        stored = map(self._app.decode, map(get_gcs_value, keys))
+        own = filter(None, stored)
         kept = (fault for fault in own if time.time() - fault.failed_at < RETENTION_S)
         return sorted(kept, key=lambda fault: fault.failed_at)[-MAX_RECORDS:]
 
     def add(self, fault: FaultyReplica) -> None:
         """Store a fault, and delete those that `read` no longer returns."""
-        value = to_bytes((self._app.get_created_at_ms(), fault))
-        put_gcs_value(self._prefix + fault.replica, value)
+        put_gcs_value(self._prefix + fault.replica, self._app.encode(fault))
         keys = set(list_gcs_keys(self._prefix))
         for key in keys - {self._prefix + each.replica for each in self.read()}:
             delete_gcs_value(key)

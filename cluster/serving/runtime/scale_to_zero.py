@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import ray
@@ -20,6 +21,8 @@ from cluster.serving.runtime.ray_private import get_deployment_target
 from cluster.serving.runtime.ray_session import fetch_serve_status, guard_serve_call
 
 FAILED_STATUSES = ("UNHEALTHY", "DEPLOY_FAILED")
+WEIGHTS_RECORD = "weights"
+"""The name of the `AppRecord` that describes the published weights."""
 
 
 class Standby(NamedTuple):
@@ -40,13 +43,21 @@ class Standby(NamedTuple):
         return self.enabled and self.served is None
 
 
+@dataclass(frozen=True, slots=True)
+class _Served:
+    """A replica's model, and the deployed config and published weights under which it has it."""
+
+    stamp: str
+    model: ServedModel
+
+
 class StandbyRecord:
     """The stored model of an application. All methods block on the GCS or on Serve's controller."""
 
     def __init__(self, app: str) -> None:
         self._app = app
-        self._record = AppRecord(app, "served")
-        self._published = AppRecord(app, "weights")
+        self._record = AppRecord(app, "served", _Served)
+        self._published = AppRecord(app, WEIGHTS_RECORD, dict[str, Any])
         self._written: ServedModel | None = None
 
     def read(self) -> Standby:
@@ -57,16 +68,18 @@ class StandbyRecord:
             target = get_deployment_target(self._app, REPLICA)
         if target is None or not target.may_be_zero:
             return Standby()
-        stamp, served = self._record.get() or (None, None)
-        current = _make_stamp(target.version, target.user_config, self._published.get())
-        return Standby(True, served if stamp == current else None)
+        stored = self._record.get()
+        published = self._published.get()
+        part = published["parts"][-1]["id"] if published else ""
+        stamp = _make_stamp(target.version, target.user_config, part)
+        return Standby(True, stored.model if stored and stored.stamp == stamp else None)
 
     def awaits_first_load(self) -> bool:
         """Return whether the application has `min_replicas: 0` and has never loaded any model."""
         return self.read().enabled and self._record.get() is None
 
     def write(
-        self, served: ServedModel, version: str, user_config: Mapping[str, Any], published: Any
+        self, served: ServedModel, version: str, user_config: Mapping[str, Any], part: str
     ) -> None:
         """Record a replica's model.
 
@@ -74,17 +87,17 @@ class StandbyRecord:
             served: The model.
             version: Serve's code version of the replica, which covers the application's `args`.
             user_config: The config that the replica has loaded.
-            published: The latest `update_weights` call that the replica has followed, or None.
+            part: The id of the latest `update_weights` call that the replica has followed, or "".
         """
-        stamp = _make_stamp(version, user_config, published)
-        stored, _ = self._record.get() or (None, None)
-        if stored != stamp or served != self._written:
-            self._record.put((stamp, served))
+        stamp = _make_stamp(version, user_config, part)
+        stored = self._record.get()
+        if stored is None or stored.stamp != stamp or served != self._written:
+            self._record.put(_Served(stamp, served))
             self._written = served
 
 
-def _make_stamp(version: str, user_config: Mapping[str, Any], published: Any) -> str:
-    return json.dumps([version, user_config, published and published.parts[-1].id], sort_keys=True)
+def _make_stamp(version: str, user_config: Mapping[str, Any], part: str) -> str:
+    return json.dumps([version, user_config, part], sort_keys=True)
 
 
 def fetch_replica_overview(app: str) -> Any:

@@ -8,7 +8,7 @@ from support.serving import deployed, get
 from cluster import connect, disconnect
 from cluster.serving.client.named_actors import find_actor
 from cluster.serving.control.published_weights import _get_or_create_owner
-from cluster.serving.runtime.app_record import AppRecord
+from cluster.serving.runtime.app_record import find_app_created_at_ms
 from cluster.serving.runtime.placement import place_deployment
 
 pytestmark = pytest.mark.ray
@@ -24,7 +24,7 @@ def test_actors_start_on_a_labelled_node_and_survive_its_loss(ray_cluster, plain
     try:
         clients = [connect(plain_app, name=f"placed {i}") for i in range(2)]
         local = [connect(plain_app, name=f"local {i}", per_node=True) for i in range(5)]
-        owner = _get_or_create_owner(plain_app, AppRecord(plain_app, "").get_created_at_ms())
+        owner = _get_or_create_owner(plain_app, find_app_created_at_ms(plain_app))
         assert {find_node(actor) for actor in (*clients, owner)} == {node.node_id}
         assert set(map(find_node, local)) == {ray.get_runtime_context().get_node_id()}
 
@@ -54,7 +54,7 @@ def test_only_replicas_run_on_a_gpu_node(ray_cluster, configure):
     try:
         with deployed(config, app, {"ray_actor_options": {"num_gpus": 1}}):
             clients = [connect(app, name=str(i)) for i in range(3)]
-            owner = _get_or_create_owner(app, AppRecord(app, "").get_created_at_ms())
+            owner = _get_or_create_owner(app, find_app_created_at_ms(app))
             assert {find_node(actor) for actor in (*clients, owner, find_actor(app))} == {head}
             for name in ("Batcher", "Ingress", "Rewards"):
                 assert find_deployment_nodes(app, name) == {head}
