@@ -58,7 +58,7 @@ class Deadline(NamedTuple):
 
 
 def encode_deadline(deadline: float | None) -> tuple[float, float] | None:
-    """Convert a `time.monotonic` deadline to a plain tuple that any release can unpickle."""
+    """Convert a `time.monotonic` deadline to a plain tuple, for the wire format."""
     converted = Deadline.from_monotonic(deadline)
     return None if converted is None else (converted.at, converted.left_s)
 

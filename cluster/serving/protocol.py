@@ -1,44 +1,59 @@
 """Messages between the processes of a service.
 
-The results of a batch travel as one `BatchResult`, which stores them in flat arrays. Non-streaming
-requests and responses travel as `bytes`, because Ray would serialize every array separately. The
-suffix `_N` marks an array with one entry per item.
+The results of a batch travel as one `BatchResult`, which stores them in flat arrays. Requests and
+responses travel as stamped `bytes` (see `stamp.py`); Ray would serialize every array separately.
+The suffix `_N` marks an array with one entry per item.
 """
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from cluster.config import EngineConfig
 from cluster.errors import RewardError
+from cluster.serving.deadline import Deadline
 from cluster.types import (
     SCORING_VERSION,
+    EncodedBatch,
     Encoding,
     ModelInfo,
     Numerics,
     PromptCacheStats,
     Score,
     Step,
-    Stored,
 )
 
 Floats = npt.NDArray[np.float64]
 
 
-def to_bytes(value: Any) -> bytes:
-    """Serialize a value for another process of the service."""
-    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+@dataclass(frozen=True)
+class ScoreRequest:
+    """A call to the batcher.
 
+    Attributes:
+        batch: The sequences to score.
+        priority: Higher priorities are scored first.
+        deadline: The time after which unscored items get DeadlineExceeded.
+        wait: Whether to wait for capacity in a full queue, instead of raising Overloaded.
+        job: The caller's Ray job. If that job finishes first, the call is cancelled.
+        job_name: The caller's name for its training job. The autoscaler tells jobs apart by this
+            name, or by `job` if it is empty.
+        patience_s: Seconds without a result for any call, after which unscored items get
+            DeadlineExceeded.
+    """
 
-def from_bytes(data: bytes) -> Any:
-    """Unpickle the output of `to_bytes`. Use it only for data from a process of the service."""
-    return pickle.loads(data)
+    batch: EncodedBatch
+    priority: int = 0
+    deadline: Deadline | None = None
+    wait: bool = False
+    job: str | None = None
+    job_name: str = ""
+    patience_s: float | None = None
 
 
 class NotBegun(Exception):
@@ -50,14 +65,11 @@ class Asleep(NotBegun):
 
 
 class Loading(NotBegun):
-    """The replica did not run the batch because it is loading a model, or is to be replaced.
+    """The replica did not run the batch because it is loading a model, or is to be replaced."""
 
-    Attributes:
-        is_suspect: Whether the batch did run, after which the replica was found to be faulty. It is
-            no subclass, because a batcher of an earlier release could not unpickle one.
-    """
 
-    is_suspect = False
+class Suspect(Loading):
+    """The batch did run, after which the replica was found to be faulty."""
 
 
 class Source(NamedTuple):
@@ -67,26 +79,28 @@ class Source(NamedTuple):
 
     Attributes:
         arithmetic: The hardware, compute dtype and kind of forward pass (such as packed or padded),
-            or "" if they are not reported. `Score.encoder` and `Score.head_settings` follow on two
-            more lines, because earlier releases cannot unpickle a longer tuple.
+            or "" if they are not reported.
+        encoder: See `ModelInfo`.
+        head_settings: See `ModelInfo`.
     """
 
     model: str
     revision: str
     numerics: Numerics
     arithmetic: str = ""
+    encoder: str = ""
+    head_settings: str = ""
 
-    @property
-    def settings(self) -> tuple[str, str]:
-        """The tokenization and the reward head, each "" if it is not reported."""
-        encoder, _, head_settings = self.arithmetic.partition("\n")[2].partition("\n")
-        return encoder, head_settings
+    @classmethod
+    def of(cls, info: ModelInfo, adapter: str = "") -> Source:
+        """Return the source of a loaded model's rewards, or of those of one of its adapters."""
+        return cls(*info.source(adapter), info.numerics, *_describe_setup(info))
 
 
-def describe_arithmetic(info: ModelInfo) -> str:
-    """Return the `Source.arithmetic` of a loaded model."""
-    hardware = f"{info.hardware} {info.compute_dtype} {info.forward}"
-    return "\n".join((hardware, info.encoder, info.head_settings))
+def _describe_setup(info: ModelInfo) -> tuple[str, str, str]:
+    """Return the fields of `Source` that a model shares with its adapters."""
+    arithmetic = f"{info.hardware} {info.compute_dtype} {info.forward}"
+    return arithmetic, info.encoder, info.head_settings
 
 
 class Parts(NamedTuple):
@@ -122,8 +136,8 @@ class ServedModel:
     engine: EngineConfig
 
 
-@dataclass(frozen=True, slots=True)
-class BatchResult(Stored):
+@dataclass(frozen=True)
+class BatchResult:
     """The response to one `EncodedBatch`, in the same order.
 
     Attributes:
@@ -181,10 +195,11 @@ class BatchResult(Stored):
 
     @classmethod
     def from_scores(
-        cls, scores: Sequence[Score | RewardError], load: str = "", arithmetic: str = ""
+        cls, scores: Sequence[Score | RewardError], load: str = "", info: ModelInfo | None = None
     ) -> BatchResult:
-        """Pack the scores and errors that a backend returned into arrays."""
-        return cls.from_items([_to_item_result(score, arithmetic) for score in scores], load)
+        """Pack the scores and errors that a backend with the model `info` returned into arrays."""
+        setup = _describe_setup(info) if info else ()
+        return cls.from_items([_to_item_result(score, setup) for score in scores], load)
 
     def to_items(self) -> list[ItemResult | RewardError]:
         """Unpack the arrays into one result or error per item."""
@@ -206,7 +221,6 @@ class BatchResult(Stored):
 
     def to_scores(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         """Build full scores from the results and the request's encodings."""
-        settings = {source: source.settings for source in self.sources}
         return [
             item
             if isinstance(item, RewardError)
@@ -224,8 +238,8 @@ class BatchResult(Stored):
                 encoding.retemplated,
                 *_count_leading_pads(item.parts or Parts({}, ()), encoding),
                 scoring_version=SCORING_VERSION,
-                encoder=settings[item.source][0],
-                head_settings=settings[item.source][1],
+                encoder=item.source.encoder,
+                head_settings=item.source.head_settings,
             )
             for encoding, item in zip(encodings, self.to_items(), strict=True)
         ]
@@ -242,9 +256,9 @@ def _count_leading_pads(parts: Parts, encoding: Encoding) -> Parts:
     return parts._replace(steps=tuple(steps))
 
 
-def _to_item_result(score: Score | RewardError, arithmetic: str) -> ItemResult | RewardError:
+def _to_item_result(score: Score | RewardError, setup: tuple[str, ...]) -> ItemResult | RewardError:
     if isinstance(score, RewardError):
         return score
-    source = Source(score.model, score.revision, score.numerics, arithmetic)
+    source = Source(score.model, score.revision, score.numerics, *setup)
     parts = Parts(score.objectives, score.steps) if score.objectives or score.steps else None
     return ItemResult(score.reward, score.queue_s, score.forward_s, source, parts=parts)

@@ -48,8 +48,8 @@ MAYBE_TRANSIENT: tuple[type[Exception], ...] = (RaySystemError, IncompleteRespon
 They get at most `MAYBE_TRANSIENT_ATTEMPTS` attempts."""
 MAYBE_TRANSIENT_ATTEMPTS = 3
 UNSTATED_RETRY_S = 30.0
-"""How long a reward is retried for a caller that states no limit. Clients of 0.4.0 do not, and they
-discard a whole call when their own patience runs out."""
+"""How long a reward is retried for a caller that states no limit, and so may give up on the
+whole call at any time."""
 
 
 def is_process_lost(error: BaseException) -> bool:

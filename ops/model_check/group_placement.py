@@ -27,7 +27,8 @@ from cluster.serving.batching.batcher import Batcher
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions
 from cluster.serving.names import BATCHER, REPLICA, routers
-from cluster.serving.protocol import BatchResult, ItemResult, Source, from_bytes, to_bytes
+from cluster.serving.protocol import BatchResult, ItemResult, Source
+from cluster.serving.stamp import from_bytes, to_bytes
 from cluster.types import Encoding, Score
 
 N_REPLICAS = 8

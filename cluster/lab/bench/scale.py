@@ -27,7 +27,8 @@ from cluster.lab.bench.machine import describe_machine
 from cluster.lab.virtual_time import advance_clock, virtual_time
 from cluster.serving.batching.batcher import Batcher
 from cluster.serving.names import REPLICA, routers
-from cluster.serving.protocol import BatchResult, ItemResult, Source, from_bytes, to_bytes
+from cluster.serving.protocol import BatchResult, ItemResult, ScoreRequest, Source
+from cluster.serving.stamp import from_bytes, to_bytes
 from cluster.types import EncodedBatch
 
 SEQUENCES = 64
@@ -163,7 +164,7 @@ async def _run_load(gpus: _SimulatedGpus, seconds: float) -> _Utilization:
     async def caller(call: EncodedBatch) -> None:
         while time.monotonic() < start + seconds:
             gpus.charge_ray_call()
-            await batcher.score_batch(call)
+            await batcher.score_batch(ScoreRequest(call))
 
     async def sample_at(moment: float) -> tuple[float, float, float]:
         await asyncio.sleep(moment - time.monotonic())

@@ -8,9 +8,7 @@ on models, tokenizers or HTTP.
 from __future__ import annotations
 
 import asyncio
-import io
 import math
-import pickle
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
@@ -44,9 +42,9 @@ from cluster.serving.batching.request_table import (
 from cluster.serving.batching.scheduler import Scheduler
 from cluster.serving.calls import check_call_options
 from cluster.serving.control.sleeping import ASLEEP_MESSAGE, SleepRecord
-from cluster.serving.deadline import Deadline, decode_deadline
+from cluster.serving.deadline import decode_deadline
 from cluster.serving.progress import Progress, Stages, watch_progress
-from cluster.serving.protocol import BatchResult, ItemResult, ServedModel, Source, to_bytes
+from cluster.serving.protocol import BatchResult, ItemResult, ScoreRequest, ServedModel, Source
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.summary import AppUsage
 from cluster.serving.runs.usage import UsageLog
@@ -54,10 +52,11 @@ from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import ModelProbe
 from cluster.serving.runtime.ray_patches import route_on_current_loop, use_single_event_loop
 from cluster.serving.runtime.ray_private import has_autoscaling_stats_bug
+from cluster.serving.stamp import StampedQueries, from_bytes, to_bytes
 from cluster.serving.telemetry.logs import hide_retry_tracebacks
 from cluster.serving.telemetry.metrics import ServingMetrics, Totals
 from cluster.serving.telemetry.ray_metrics import RaySink
-from cluster.types import EncodedBatch, ModelInfo
+from cluster.types import ModelInfo
 
 NO_ADAPTERS: Mapping[str, Source] = MappingProxyType({})
 STALL_TIMEOUT_S = 30.0
@@ -73,7 +72,7 @@ MAX_IDLE_LINGER_S = 2.0
 
 
 @use_single_event_loop
-class Batcher(StatisticsHost):
+class Batcher(StatisticsHost, StampedQueries):
     """Collects calls into batches for the replicas. Everything runs on one event loop."""
 
     _metrics: ServingMetrics
@@ -121,74 +120,35 @@ class Batcher(StatisticsHost):
         if has_autoscaling_stats_bug():
             self.record_autoscaling_stats = None  # type: ignore[method-assign, assignment]
 
-    async def score_batch(
-        self,
-        batch: EncodedBatch,
-        priority: int = 0,
-        deadline: Deadline | float | None = None,
-        wait: bool = False,
-        job: str | None = None,
-        job_name: str = "",
-        patience_s: float | None = None,
-    ) -> BatchResult:
+    async def score_batch(self, request: ScoreRequest) -> BatchResult:
         """Score all items. A failed item is an error in the result.
-
-        Args:
-            batch: The sequences to score.
-            priority: Higher priorities are scored first.
-            deadline: The time after which unscored items get DeadlineExceeded.
-            wait: Whether to wait for capacity in a full queue, instead of raising Overloaded.
-            job: The caller's Ray job. If that job finishes first, the call is cancelled.
-            job_name: The caller's name for its training job. The autoscaler tells jobs apart by
-                this name, or by `job` if it is empty.
-            patience_s: Seconds without a result for any call, after which unscored items get
-                DeadlineExceeded.
 
         Raises:
             InvalidInput: The priority or the deadline is invalid.
             Overloaded: The queue is full.
         """
-        call = self._admit(batch, priority, deadline, wait)
-        with self._track(call, job, job_name, patience_s):
+        call = self._admit(request)
+        with self._track(call, request):
             async for _ in call.iter_completed():
                 pass
         return self._make_result(call.get_all_results())
 
-    async def score_bytes(self, request: bytes | bytearray) -> bytes:
-        """Run `score_batch` with pickled arguments, and return the pickled result.
+    async def score_bytes(self, message: bytes | bytearray) -> bytes:
+        """Run `score_batch` on a serialized request, and return the serialized result."""
+        return to_bytes(await self.score_batch(_take_request(message)))
 
-        The patience follows the pickle as text, where earlier releases ignore it. A `bytearray`
-        is emptied, because Serve would hold it until the call returns.
-        """
-        with io.BytesIO(request) as stream:
-            arguments = pickle.load(stream)
-            patience_text = stream.read()
-        if isinstance(request, bytearray):
-            request.clear()
-        patience: dict[str, Any] = {}
-        if patience_text:
-            patience["patience_s"] = float(patience_text)
-        return to_bytes(await self.score_batch(*arguments, **patience))
-
-    async def score_stream(
-        self,
-        batch: EncodedBatch,
-        priority: int = 0,
-        deadline: Deadline | float | None = None,
-        wait: bool = False,
-        job: str | None = None,
-        job_name: str = "",
-    ) -> AsyncIterator[tuple[list[int], BatchResult]]:
-        """Like `score_batch`, but yield (indices, results) as batches complete."""
-        call = self._admit(batch, priority, deadline, wait)
-        self._n_streams[priority] += 1
+    async def score_stream(self, message: bytes | bytearray) -> AsyncIterator[bytes]:
+        """Like `score_bytes`, but yield serialized (indices, results) as batches complete."""
+        request = _take_request(message)
+        call = self._admit(request)
+        self._n_streams[request.priority] += 1
         try:
-            with self._track(call, job, job_name):
+            with self._track(call, request):
                 async for index in call.iter_completed():
-                    index += await self._linger(call, priority)
-                    yield index, self._make_result(call.get_results(index))
+                    index += await self._linger(call, request.priority)
+                    yield to_bytes((index, self._make_result(call.get_results(index))))
         finally:
-            self._n_streams[priority] -= 1
+            self._n_streams[request.priority] -= 1
 
     async def _linger(self, call: PendingCall, priority: int) -> list[int]:
         until = time.monotonic() + LINGER_PER_STREAM_S * (self._n_streams[priority] - 1)
@@ -201,14 +161,12 @@ class Batcher(StatisticsHost):
         return indices
 
     @contextmanager
-    def _track(
-        self, call: PendingCall, job: str | None, job_name: str, patience_s: float | None = None
-    ) -> Iterator[None]:
+    def _track(self, call: PendingCall, request: ScoreRequest) -> Iterator[None]:
         try:
             with (
-                self._jobs.track(job, call),
-                self._load_tracker.track_call(job_name or job, call),
-                watch_progress(patience_s, self._read_progress, call.fail_remaining),
+                self._jobs.track(request.job, call),
+                self._load_tracker.track_call(request.job_name or request.job, call),
+                watch_progress(request.patience_s, self._read_progress, call.fail_remaining),
             ):
                 yield
         finally:
@@ -395,21 +353,27 @@ class Batcher(StatisticsHost):
             self._dispatcher.pool.exclude(replica_id)
             self._table.clear_cached_results()
 
-    def _admit(
-        self, batch: EncodedBatch, priority: int, deadline: Deadline | float | None, wait: bool
-    ) -> PendingCall:
+    def _admit(self, request: ScoreRequest) -> PendingCall:
         """Register a call and queue its new sequences. If this raises, nothing is queued."""
-        check_call_options(priority)
+        batch = request.batch
+        check_call_options(request.priority)
         self._drop_unconfirmed_results()
         self._images.deduplicate(batch)
         now = time.monotonic()
-        call = PendingCall(len(batch), decode_deadline(deadline), now, self._explain_timeout)
+        call = PendingCall(
+            len(batch), decode_deadline(request.deadline), now, self._explain_timeout
+        )
         tokens_per_s = self._load_tracker.estimate_drain_rate(
             max(1, self._dispatcher.pool.count_busy())
         )
         try:
             self._table.admit(
-                call, batch.encodings(), priority, now, wait=wait, tokens_per_s=tokens_per_s
+                call,
+                batch.encodings(),
+                request.priority,
+                now,
+                wait=request.wait,
+                tokens_per_s=tokens_per_s,
             )
         except RewardError as error:
             self._metrics.record_error(error.code)
@@ -456,3 +420,11 @@ class Batcher(StatisticsHost):
         else:
             self._scored_at = now
         self._table.settle(sequence, result, now)
+
+
+def _take_request(message: bytes | bytearray) -> ScoreRequest:
+    """Read a request. A `bytearray` is emptied, as Serve would hold it until the call returns."""
+    request: ScoreRequest = from_bytes(message)
+    if isinstance(message, bytearray):
+        message.clear()
+    return request

@@ -42,10 +42,10 @@ from cluster.serving.protocol import (
     ItemResult,
     Loading,
     NotBegun,
-    from_bytes,
-    to_bytes,
+    Suspect,
 )
 from cluster.serving.retry import is_being_cancelled, is_process_lost, unwrap_ray_error
+from cluster.serving.stamp import from_bytes, to_bytes
 from cluster.types import EncodedBatch
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -244,8 +244,7 @@ class Dispatcher:
             self.last_progress_at = time.monotonic()
             self._changed.set()
         if failure is not None and self._should_reroute(failure, replica_id):
-            cause = get_cause(failure)
-            unit.is_suspect |= isinstance(cause, Loading) and cause.is_suspect
+            unit.is_suspect |= isinstance(get_cause(failure), Suspect)
             self._suspend_briefly(replica_id)
             self._retries.requeue(unit, conclusive=False)
             self.notify_work()

@@ -27,6 +27,8 @@ Stage = tuple[str, str]
 QUERY_TIMEOUT_S = 5.0
 GRACE_S = 5.0
 """Seconds beyond a call's patience in which a stage's own response may still arrive."""
+REFUSAL_TTL_S = 10.0
+"""Seconds for which a refusal counts. A refused call is repeated more often than that."""
 
 
 class _Deployment:
@@ -38,11 +40,14 @@ class _Deployment:
             f"the {name} deployment of application {app!r} does not respond"
         )
         self._reports: list[Stages] = []
-        self._asked_at = self.result_at = -math.inf
+        self._asked_at = self.result_at = self.refused_at = -math.inf
+        self.refusal = ""
         self.query = CachedCall(self._ask, MIN_CHECK_INTERVAL_S)
 
     def read(self, stage: str) -> Progress:
         """Return a stage's progress as of the last query, which bypasses the queues."""
+        if time.monotonic() - self.refused_at < REFUSAL_TTL_S:
+            return Progress(self.result_at, self.refusal)
         if not self._reports:
             return Progress(self.result_at, self._cause)
         reports = ({n: each[n] for n in each if stage in (n, MODEL)} for each in self._reports)
@@ -97,6 +102,12 @@ class Waits:
     def note_result(self, app: str, deployment: str) -> None:
         """Record that a deployment has just returned a reward."""
         self._get_deployment(app, deployment).result_at = self._result_at = time.monotonic()
+
+    def note_refusal(self, app: str, deployment: str, reason: str) -> None:
+        """Record that a deployment refuses this process, whatever it does for others."""
+        known = self._get_deployment(app, deployment)
+        known.refusal = reason
+        known.refused_at = time.monotonic()
 
     async def fetch_progress(self) -> list[Progress]:
         """Return the progress of each awaited stage, for callers that decide themselves."""

@@ -36,11 +36,11 @@ from cluster.serving.calls import CallOptions, Position, ScoreResult
 from cluster.serving.runs.groups import Group, StepGroups
 from cluster.serving.runs.moments import ANSWER_LENGTH, LENGTH, REPETITION, Moments
 from cluster.serving.runs.sampling import StepSampler
-from cluster.types import Phase, Score, Stored
+from cluster.types import Phase, Score
 
 NGRAM_WORDS = 4
 ANSWER_ONLY = "@answer_only"
-"""Marks a step among its sums. Release 0.7.0 would reject a history with a new field."""
+"""Marks a step among its sums. Histories store it in this form."""
 MAX_VALUES_BYTES = 2**18
 """A sample's trainer values are recorded up to this size, so that they do not displace groups."""
 
@@ -95,7 +95,7 @@ class Member(NamedTuple):
 
 
 @dataclass(slots=True)
-class StepReport(Stored):
+class StepReport:
     """What one process saw of one step since its previous report.
 
     `Position` and `StepSummary` describe the other fields.

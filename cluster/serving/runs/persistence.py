@@ -15,7 +15,6 @@ from functools import cache, partial
 from itertools import islice
 from typing import Protocol
 
-from cluster.serving.runs.history import Run
 from cluster.serving.runs.history_files import HistoryFiles
 from cluster.serving.runs.job import Job, JobKey, Launch
 from cluster.serving.runs.store import Saved, decode, encode_line
@@ -33,7 +32,7 @@ N_SAVED_SAMPLE_IDS = 4096
 class Store(Protocol):
     """Keeps one value across restarts. Its methods may block."""
 
-    def get(self) -> bytes | list[Run] | None: ...
+    def get(self) -> bytes | None: ...
 
     def put(self, value: bytes) -> None: ...
 
@@ -50,7 +49,7 @@ class Persistence:
         self._unwritten: dict[Launch, tuple[Job, int]] = {}
         self._looked_up: set[JobKey] = set()
         self._reading: asyncio.Future[Saved] | None = None
-        self._stored: bytes | list[Run] | None = None
+        self._stored: bytes | None = None
         self._n_restored = 0
         self._put = CachedCall(self._put_in_store, SAVE_INTERVAL_S)
         self._write = CachedCall(self._write_files, FILE_INTERVAL_S)
@@ -67,7 +66,7 @@ class Persistence:
             if (content := await asyncio.to_thread(self._store.get)) != self._stored:
                 self._restore(await asyncio.to_thread(decode, content))
                 self._stored = content
-        except Exception as error:  # Serve may be restarting, or another release saved them.
+        except Exception as error:  # Serve may be restarting.
             logger.debug("The histories of runs were not loaded: %s", error)
         return self._n_restored > n_restored
 

@@ -1,4 +1,8 @@
-"""What `/v1/status`, `reward-cluster status` and the console show about runs."""
+"""What `/v1/status`, `reward-cluster status` and the console show about runs.
+
+The classes have no slots, so they are pickled by field name: `serve` reads them from the release
+that it is about to replace.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +10,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from cluster.serving.runs.moments import RewardHealth
-from cluster.types import Stored
 
 
-@dataclass(frozen=True, slots=True)
-class StepSummary(Stored):
+@dataclass(frozen=True)
+class StepSummary:
     """One step or burst of a job, or several old ones that were merged.
 
     Attributes:
@@ -49,8 +52,8 @@ class StepSummary(Stored):
     effects: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class RunSummary(Stored):
+@dataclass(frozen=True)
+class RunSummary:
     """The history of one job.
 
     Attributes:
@@ -73,7 +76,7 @@ class RunSummary(Stored):
     answer_only: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RecordingStatus:
     """The folder of recorded samples. `error` says why the last step was not written, or is ""."""
 
@@ -83,8 +86,8 @@ class RecordingStatus:
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class RunsReport(Stored):
+@dataclass(frozen=True)
+class RunsReport:
     """A batcher's runs, with the most recently active first, and the state of its recording.
 
     Attributes:
@@ -107,7 +110,7 @@ def pick_current(reports: Iterable[RunsReport]) -> RunsReport:
     return max(reports, key=rank, default=RunsReport())
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class AppUsage:
     """The load on one application's replicas since its batcher started.
 

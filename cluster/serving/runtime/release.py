@@ -38,10 +38,9 @@ def compute_digest() -> str:
 def make_release_reader() -> Callable[[object], dict[str, Any] | None]:
     """Return a function for `__ray_call__` that describes the release of an actor's process.
 
-    It works in every release, and returns None if the process has not imported the package.
+    It is sent by value, and returns None if the process has not imported the package.
     """
     own_name = __name__
-    own_path = Path(__file__).relative_to(Path(cluster.__file__).parent).parts
 
     def read(_: object) -> dict[str, Any] | None:  # Nested, so that it is pickled by value.
         import re
@@ -52,14 +51,11 @@ def make_release_reader() -> Callable[[object], dict[str, Any] | None]:
         if not hasattr(package, "__version__"):
             return None
         init = Path(package.__file__)
-        module = sys.modules.get(own_name)
+        module: Any = sys.modules.get(own_name)
         found = re.search(r'__version__ = "(.+)"', init.read_text() if init.exists() else "")
         installed = found[1] if found else package.__version__
-        if module is not None and (digest := module.loaded_digest):
-            is_outdated = digest != module.compute_digest()
-        else:  # The releases before 0.5.0 lack this module.
-            digest = ""
-            is_outdated = init.parent.joinpath(*own_path).exists()
+        digest = module.loaded_digest if module else ""
+        is_outdated = bool(digest) and digest != module.compute_digest()
         return {
             "host": socket.gethostname(),
             "version": package.__version__,

@@ -194,7 +194,7 @@ class ComponentCall:
             options.patience.get_seconds(*self._plan.hosted_judges),
         )
         await self._components.compute(
-            questions, options.deadline, options.groups, *job, on_results
+            questions, options.deadline, options.groups, *job, on_results, options.calls
         )
 
     def _decide(self, i: int, name: str) -> None:

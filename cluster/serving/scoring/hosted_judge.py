@@ -14,8 +14,8 @@ from cluster.config.judges import JudgeConfig
 from cluster.data.judge_input import JudgeInput
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.heads.known_heads import JUDGE_HEAD
-from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, RevisionChanged, RewardError
-from cluster.rewards.judge import JUDGE_CHANGED_MESSAGE
+from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, RewardError
+from cluster.rewards.judge import make_judge_changed_error
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.judges.defaults import apply_defaults
 from cluster.rewards.judges.labels import weigh_labels
@@ -131,7 +131,7 @@ class HostedBackend:
             inputs = {i: to_input(config, self._renderer, p) for i, p in enumerate(prompts)}
             scores = await scorer.score(len(inputs), feed_at_once(inputs), options)
             if await self._get_encoder(call) is not encoder:
-                raise RevisionChanged(JUDGE_CHANGED_MESSAGE)
+                raise make_judge_changed_error()
         except RewardError as error:
             return [error] * len(prompts)
         scored = next((score for score in scores if isinstance(score, Score)), None)
@@ -160,7 +160,7 @@ class HostedBackend:
                 scorer = await self._scorers.get(self._app)
                 if await scorer.encoder.is_current(encoder, call.deadline):
                     raise
-                raise RevisionChanged(JUDGE_CHANGED_MESSAGE) from None
+                raise make_judge_changed_error() from None
             self._placed = {encoder.fingerprint: placed}
         return self._placed[encoder.fingerprint]
 

@@ -15,6 +15,7 @@ from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError, RewardError
 from cluster.serving.names import REPLICA
 from cluster.serving.runtime.ray_patches import get_unchecked_handle, route_in_serve_thread
+from cluster.serving.stamp import to_bytes
 from cluster.types import Encoding
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -32,7 +33,7 @@ async def fetch_label_mass(
 ) -> tuple[float, int, float] | None:
     """Return a replica's `Engine.measure_label_mass`, or None if no replica can measure it."""
     replicas: Any = route_in_serve_thread(get_unchecked_handle(REPLICA, app))
-    response = replicas.label_mass.remote(encoding, tokens)
+    response = replicas.label_mass.remote(to_bytes(encoding), tokens)
     try:
         async with asyncio.timeout(TIMEOUT_S):
             found: tuple[float, int, float] | None = await response

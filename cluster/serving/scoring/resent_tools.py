@@ -10,8 +10,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from cluster.data.failure_kinds import Failure, classify
-from cluster.data.failures import component_error
 from cluster.data.trainer_values import RESENDS_TOOLS, split_trainer_values
 from cluster.errors import InvalidInput
 from cluster.serving.calls import ScoreResult
@@ -28,11 +26,11 @@ def withhold_blame(
     resent = [i for i in results if fields and _will_be_resent(fields[i])]
     for i in resent:
         result = results[i]
-        if isinstance(result, InvalidInput) and classify(result) is Failure.CALLS_AT_FAULT:
+        if isinstance(result, InvalidInput) and result.kind == "calls_at_fault":
             results[i] = result.at(i).blame_sample(False)
     for components in composite.list_components(resent) if composite else ():
         for name, component in components.items():
-            if component.code and classify(component_error(component)) is Failure.CALLS_AT_FAULT:
+            if component.kind == "calls_at_fault":
                 components[name] = replace(component, sample_fault=False)
     return results
 

@@ -24,12 +24,21 @@ from cluster import ClusterConfig, Encoding, EngineConfig, RewardError
 from cluster.config import ReplicaConfig, SchedulerConfig
 from cluster.engine.memory_errors import make_memory_error
 from cluster.errors import InvalidInput, NotFinite, NotReady, Overloaded
-from cluster.serving import protocol
 from cluster.serving.batching import batcher, job_calls
 from cluster.serving.deadline import Deadline
 from cluster.serving.names import routers
-from cluster.serving.protocol import Asleep, BatchResult, ItemResult, NotBegun, Source
+from cluster.serving.protocol import (
+    Asleep,
+    BatchResult,
+    ItemResult,
+    Loading,
+    NotBegun,
+    ScoreRequest,
+    Source,
+    Suspect,
+)
 from cluster.serving.replica.lock import ExclusiveAccess
+from cluster.serving.stamp import from_bytes, to_bytes
 from cluster.types import EncodedBatch
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -87,12 +96,16 @@ class Service:
         await sleep(at)
         batch = make_batch(*ids, **form)
         deadline = Deadline.after(deadline_s)
-        return await self.batcher.score_batch(batch, priority, deadline, wait, job)
+        return await self.batcher.score_batch(ScoreRequest(batch, priority, deadline, wait, job))
 
     async def rewards(self, *ids, cancel_at=3600, **options):
         """Return each item's reward or error code, or None if the call is cancelled first."""
         with suppress(TimeoutError):
             return summarize(await asyncio.wait_for(self.result(*ids, **options), cancel_at))
+
+    async def stream(self, *ids):
+        async for part in self.batcher.score_stream(to_bytes(ScoreRequest(make_batch(*ids)))):
+            yield from_bytes(part)
 
     async def fill(self):
         """Keep the replica at capacity for the next nine seconds."""
@@ -123,7 +136,7 @@ class Service:
         return await self._access[only].hold()
 
     async def score_bytes(self, batch, hold=None, *, only):
-        encodings = protocol.from_bytes(batch).encodings()
+        encodings = from_bytes(batch).encodings()
         access = self._access[only]
         ids = [int(e.input_ids[0]) for e in encodings]
         adapter = encodings[0].adapter
@@ -137,7 +150,7 @@ class Service:
         items = [self.errors_on.get(only, item) for item in items]
         result = BatchResult.from_items(items, self.load)
         result = replace(result, lacks_memory=only in self.starved)
-        return protocol.to_bytes(replace(result, wall_s=1, computed_tokens=self.computed_tokens))
+        return to_bytes(replace(result, wall_s=1, computed_tokens=self.computed_tokens))
 
     async def _forward(self, replica, ids):
         if self.next_errors:
@@ -209,7 +222,7 @@ def test_every_item_gets_a_reward_or_error_and_the_queue_ends_empty(calls):
 
 async def test_a_stream_names_every_item_once(service):
     found = []
-    async for index, part in service.batcher.score_stream(make_batch(*range(10))):
+    async for index, part in service.stream(*range(10)):
         found += zip(index, summarize(part), strict=True)
     assert sorted(found) == [(i, i) for i in range(10)]
 
@@ -219,7 +232,7 @@ async def test_a_stream_names_every_item_once(service):
 )
 async def test_many_streams_get_few_parts_unless_batches_are_slow(takes_s, n_streams, n_parts):
     async def read():
-        return [index async for index, _ in service.batcher.score_stream(make_batch(*range(40)))]
+        return [index async for index, _ in service.stream(*range(40))]
 
     service = Service(takes_s=takes_s)
     for parts in await gather(*(read() for _ in range(n_streams))):
@@ -398,7 +411,9 @@ async def respond(service, *prompts, at=0, priority=0, deadline_s=None):
     await sleep(at)
     ids = [np.repeat([prompt, next(SERIALS)], [100, 20]).astype(np.int32) for prompt in prompts]
     batch = EncodedBatch.from_encodings([Encoding(each, 100) for each in ids])
-    result = await service.batcher.score_batch(batch, priority, Deadline.after(deadline_s))
+    result = await service.batcher.score_batch(
+        ScoreRequest(batch, priority, Deadline.after(deadline_s))
+    )
     assert summarize(result) == list(prompts)
 
 
@@ -458,7 +473,7 @@ async def test_a_cached_prompt_lets_no_lower_priority_pass_a_waiting_response(or
 
     async def score_short():
         await sleep(0)
-        await service.batcher.score_batch(short, 1, None)
+        await service.batcher.score_batch(ScoreRequest(short, 1, None))
 
     await gather(*[respond(service, 1, priority=1), score_short()][::order], respond(service, 2, 2))
     assert service.batches[3] == [7]
@@ -630,7 +645,9 @@ async def test_a_batcher_is_unhealthy_only_if_work_waits_for_a_responsive_idle_r
 async def test_the_load_report_has_each_jobs_burst_and_the_time_that_it_queued():
     service = Service()
     # The replica takes two batches at a time, so the other two are queued for 10 s.
-    await service.batcher.score_batch(make_batch(1, 2, 3, 4, 4, n_tokens=8), job_name="ppo")
+    await service.batcher.score_batch(
+        ScoreRequest(make_batch(1, 2, 3, 4, 4, n_tokens=8), job_name="ppo")
+    )
     await sleep(5)
     stats = await service.batcher.record_autoscaling_stats()
     names = "age_s", "duration_s", "waited_s", "kept_up_s", "tokens", "pending_tokens"
@@ -747,7 +764,7 @@ async def test_a_lack_of_memory_is_blamed_only_on_evidence(n_fitted, starved, is
 async def test_a_failed_item_does_not_wait_for_a_replica_that_is_loading():
     service = Service("ab")
     service.errors = {1: NotFinite("NaN")}
-    service.raises = {"b": protocol.Loading()}
+    service.raises = {"b": Loading()}
 
     assert await service.rewards(1) == ["not_finite"]
 
@@ -782,10 +799,8 @@ async def test_no_cached_or_late_result_of_a_faulty_replica_is_served(service):
 
 async def test_a_batch_after_which_a_replica_is_faulty_runs_alone_and_loses_no_attempt():
     service = Service(max_attempts=1)
-    rejection = protocol.Loading()
-    rejection.is_suspect = True
     n_faulty = 5
-    service.next_errors = [rejection] * n_faulty
+    service.next_errors = [Suspect()] * n_faulty
 
     assert await service.rewards(1) == [1]
     assert service.n_holds == n_faulty
@@ -803,16 +818,14 @@ class SeeingService(Service):
         self.payloads = []
 
     async def show(self, *chats, wait=False):
-        request = bytearray(protocol.to_bytes((EncodedBatch.from_encodings(chats), 0, None, wait)))
-        return summarize(protocol.from_bytes(await self.batcher.score_bytes(request)))
+        request = bytearray(to_bytes(ScoreRequest(EncodedBatch.from_encodings(chats), wait=wait)))
+        return summarize(from_bytes(await self.batcher.score_bytes(request)))
 
     async def score_bytes(self, batch, hold=None, *, only):
         self.payloads.append(batch)
-        result = protocol.from_bytes(await super().score_bytes(batch, hold, only=only))
-        items = [*map(self._look_at, protocol.from_bytes(batch).encodings())]
-        return protocol.to_bytes(
-            replace(BatchResult.from_items(items, self.load), wall_s=result.wall_s)
-        )
+        result = from_bytes(await super().score_bytes(batch, hold, only=only))
+        items = [*map(self._look_at, from_bytes(batch).encodings())]
+        return to_bytes(replace(BatchResult.from_items(items, self.load), wall_s=result.wall_s))
 
     def _look_at(self, chat):
         shades = [image.file[0] for image in chat.images]
@@ -870,7 +883,7 @@ async def test_an_image_from_many_calls_is_kept_and_sent_once_and_then_freed():
     chats = [make_chat(1, response=i, n_bytes=100_000) for i in range(8)]
     batches = [EncodedBatch.from_encodings([chats.pop()]) for _ in range(8)]
     copies = [weakref.ref(batch.images[0][0]) for batch in batches]
-    calls = gather(*map(service.batcher.score_batch, batches))
+    calls = gather(*map(service.batcher.score_batch, map(ScoreRequest, batches)))
     await sleep(1)
     assert sum(copy() is not None for copy in copies) == 1
 
@@ -886,13 +899,8 @@ async def test_an_image_from_many_calls_is_kept_and_sent_once_and_then_freed():
 
 async def test_a_waiting_call_does_not_keep_its_serialized_request():
     service = SeeingService()
-    request = bytearray(protocol.to_bytes((EncodedBatch.from_encodings([make_chat(1)]),)))
+    request = bytearray(to_bytes(ScoreRequest(EncodedBatch.from_encodings([make_chat(1)]))))
     call = create_task(service.batcher.score_bytes(request))
     await sleep(1)
     assert not request
-    assert summarize(protocol.from_bytes(await call)) == [1]
-
-
-def test_a_batch_without_images_names_no_class_that_earlier_releases_lack():
-    assert b"ImageFile" not in protocol.to_bytes(EncodedBatch.from_encodings([make_chat()]))
-    assert b"ImageFile" in protocol.to_bytes(EncodedBatch.from_encodings([make_chat(1)]))
+    assert summarize(from_bytes(await call)) == [1]

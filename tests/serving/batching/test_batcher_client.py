@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -12,12 +12,14 @@ from ray import serve
 from ray.serve import exceptions as serve_errors
 
 from cluster import Encoding, Score
-from cluster.errors import MAX_RETRY_AFTER_S, NotFinite, NotReady, Overloaded
+from cluster.errors import MAX_RETRY_AFTER_S, DeadlineExceeded, NotFinite, NotReady, Overloaded
 from cluster.serving.batching import app_handle, batcher_client
 from cluster.serving.batching.batcher_choice import split_by_batcher
+from cluster.serving.batching.waits import MODEL, Waits
 from cluster.serving.calls import CallOptions
 from cluster.serving.names import BATCHER, routers
-from cluster.serving.protocol import BatchResult, NotBegun, from_bytes, to_bytes
+from cluster.serving.protocol import BatchResult, NotBegun
+from cluster.serving.stamp import from_bytes, to_bytes
 from cluster.types import SCORING_VERSION
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -57,7 +59,7 @@ class Batcher:
     def remote(self, request, only=None):
         self.targets.append(only)
         self.caller = asyncio.current_task()
-        self.requests.append([int(e.input_ids[0]) for e in from_bytes(request)[0].encodings()])
+        self.requests.append([int(e.input_ids[0]) for e in from_bytes(request).batch.encodings()])
         now = self.script.pop(0) if len(self.script) > 1 else self.script[0]
         response = asyncio.Future()
         if isinstance(now, BaseException):
@@ -69,7 +71,13 @@ class Batcher:
 
 
 @pytest.fixture
-def submit(monkeypatch):
+def waits(monkeypatch):
+    monkeypatch.setattr(batcher_client, "waits", Waits())
+    return batcher_client.waits
+
+
+@pytest.fixture
+def submit(monkeypatch, waits):
     async def submit(batcher, *ids, deadline=None, wait=True, message="", prompt_len=0):
         """Return each item's score or error code."""
         monkeypatch.setattr(app_handle, "find_serve_controller_id", lambda: "the one")
@@ -153,6 +161,25 @@ async def test_retries_continue_through_an_hour_long_outage(submit):
 async def test_a_client_that_does_not_wait_retries_only_lost_requests(submit):
     batcher = Batcher(ray_errors.ActorDiedError(), FULL, {})
     assert await submit(batcher, 1, wait=False) == ["overloaded"]
+
+
+OTHER_RELEASE = inside_task(NotReady("it runs another release", kind="other_release"))
+
+
+@pytest.mark.parametrize("wait", [True, False])
+async def test_a_call_waits_for_a_batcher_of_its_own_release(submit, wait):
+    assert await submit(Batcher(OTHER_RELEASE, OTHER_RELEASE, {}), 1, wait=wait) == [score(1)]
+
+
+async def test_a_replica_that_is_being_replaced_leaves_the_retry_to_its_caller(submit, monkeypatch):
+    monkeypatch.setattr(batcher_client, "is_being_replaced", AsyncMock(return_value=True))
+    assert await submit(Batcher(OTHER_RELEASE), 1, message="another release") == ["not_ready"]
+
+
+async def test_the_patience_of_a_refused_call_ends_with_the_reason(submit, waits):
+    with pytest.raises(DeadlineExceeded, match="no progress for 60 s: it runs another release"):
+        async with waits.watch([("app", MODEL)], patience_s=60):
+            await submit(Batcher(OTHER_RELEASE), 1)
 
 
 async def test_only_items_with_retryable_errors_are_retried(submit):

@@ -21,7 +21,7 @@ from cluster.engine.engine import Engine
 from cluster.engine.known_answers import compute_limit
 from cluster.errors import NotFinite
 from cluster.lab.chaos.damage import scale_weight
-from cluster.serving.protocol import Loading
+from cluster.serving.protocol import Loading, Suspect
 from cluster.serving.replica import answer_check, fault_report
 from cluster.serving.replica.coordinator import ReplicaCoordinator
 
@@ -289,7 +289,7 @@ async def test_a_batch_that_breaks_a_replica_counts_only_after_a_good_check(lone
     with pytest.raises(RuntimeError if is_alone else Loading) as raised:
         await lone.score(SAMPLES, hold)
 
-    assert is_alone or raised.value.is_suspect
+    assert is_alone or isinstance(raised.value, Suspect)
 
 
 @pytest.mark.parametrize("reason", ["setting", "own backend"])
