@@ -49,7 +49,10 @@ def test_settings_print_without_their_credentials():
     config = make_config(make_settings())
     judge = config.rewards["style"].judge
     outputs = [repr(config), f"{judge.url} {judge.options}", json.dumps(asdict(config))]
-    outputs += [repr(pickle.loads(pickle.dumps(config))), pickle.dumps(RewardPlan.of(config))]
+    outputs += [
+        repr(pickle.loads(pickle.dumps(config))),
+        pickle.dumps(RewardPlan.from_config(config)),
+    ]
     with pytest.raises(ConfigError) as error:
         make_config({"api_key": PLANTED, "range": make_settings()})
     assert PLANTED not in repr([*outputs, error.value])
@@ -78,7 +81,7 @@ def test_saved_settings_are_not_sent_in_the_place_of_a_key():
 
 
 def test_resuming_a_run_removes_the_credentials_that_an_earlier_release_stored(tmp_path):
-    record = plan_record(RewardPlan.of(make_config(make_settings())))
+    record = plan_record(RewardPlan.from_config(make_config(make_settings())))
     claim(tmp_path, record)
     path = tmp_path / "made_from.json"
     stored = json.loads(path.read_text())

@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
-from cluster.data.converter import Reading
+from cluster.data.sample import Reading
 from cluster.types import ChatWithTools
 
 _ESCAPE = "\U000f0000"

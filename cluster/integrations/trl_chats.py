@@ -14,10 +14,10 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from cluster.data.converter import Reading
 from cluster.data.response import split_reasoning
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import read_rollout
+from cluster.data.sample import Reading
 from cluster.data.text.generation import THINK
 from cluster.errors import InvalidInput
 from cluster.integrations.policy_tokens import (

@@ -102,7 +102,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-head
-              image: reward-cluster:0.12.0
+              image: reward-cluster:0.13.0.dev0
               securityContext: *restricted
               env: &env
                 - name: REWARD_CLUSTER_KEYS
@@ -167,7 +167,7 @@ spec:
             securityContext: {runAsNonRoot: true}
             containers:
               - name: ray-worker
-                image: reward-cluster:0.12.0
+                image: reward-cluster:0.13.0.dev0
                 securityContext: *restricted
                 env: *env
                 ports: [*serve]
@@ -195,7 +195,7 @@ spec:
             securityContext: {runAsNonRoot: true}
             containers:
               - name: ray-worker
-                image: reward-cluster:0.12.0
+                image: reward-cluster:0.13.0.dev0
                 securityContext: *restricted
                 env: *env
                 ports: [*serve]

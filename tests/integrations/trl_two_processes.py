@@ -25,7 +25,9 @@ REWARDS = {"brief": {"rule": {"relative_length": "full"}}}
 
 
 def score(chats, groups):
-    components = Components(RewardPlan.of(parse_config(ClusterConfig, {"rewards": REWARDS})))
+    components = Components(
+        RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": REWARDS}))
+    )
     questions = [Question(chat, {}, {"brief"}) for chat in chats]
     rows = asyncio.run(components.compute(questions, None, groups))
     return [

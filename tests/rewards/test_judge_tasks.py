@@ -46,7 +46,7 @@ def server(monkeypatch):
 
 async def compute(settings, responses, groups=None, **fields):
     """Return the component of each response. By default, all are in one group."""
-    plan = RewardPlan.of(parse_config(ClusterConfig, {"rewards": {"own": settings}}))
+    plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": {"own": settings}}))
     chats = [("Hi", each) if isinstance(each, str) else each for each in responses]
     questions = [Question(chat, fields, {"own"}) for chat in chats]
     groups = [0] * len(chats) if groups is None else groups

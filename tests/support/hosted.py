@@ -38,7 +38,7 @@ class HostedJudge:
         self.scorer = ConversationScorer(self)
         judge = config.rewards["own"].judge
         self.backend = HostedBackend(judge, "judge", self, lambda *_: None, self.fetch_mass)
-        self.components = Components(RewardPlan.of(config), host=lambda *_: self.backend)
+        self.components = Components(RewardPlan.from_config(config), host=lambda *_: self.backend)
 
     async def score(self, chats, groups=(), **fields):
         """Return the component of each chat."""
