@@ -21,6 +21,7 @@ from cluster.serving.client.connect import list_client_actors
 from cluster.serving.deployment.serve_config import APP_IMPORT_PATH
 from cluster.serving.names import STOP_COMMAND
 from cluster.serving.runtime import ray_private
+from cluster.serving.runtime.earlier_release import is_upgradable
 from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.release import compute_digest, make_release_reader
 
@@ -81,12 +82,15 @@ def prepare_upgrade(schema: ServeDeploySchema, echo: Callable[[str], None]) -> S
 def _restart_clients(app: str, is_upgrade: bool) -> None:
     """Restart in place, so that trainers' handles stay valid and Ray reruns their calls.
 
-    This precedes the rollout, in which the application's own actor of 0.4.0 would exit for good.
+    An actor keeps its methods across a restart, so one that cannot be upgraded ends for good.
     """
     actors = list_client_actors(app)
-    responses = {id(each.actor): each.is_outdated for each in _probe(("", a) for a in actors)}
+    responses = {id(each.actor): each for each in _probe(("", actor) for actor in actors)}
     for actor in actors:
-        if responses.get(id(actor), is_upgrade):  # A swamped actor does not respond.
+        process = responses.get(id(actor))  # A swamped actor does not respond.
+        if process and not is_upgradable(process.version):
+            ray.kill(actor, no_restart=True)
+        elif process.is_outdated if process else is_upgrade:
             ray.kill(actor, no_restart=False)
 
 

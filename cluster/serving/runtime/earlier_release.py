@@ -1,0 +1,50 @@
+"""Recognizes the releases from which there is no upgrade in place.
+
+Their records in Ray's store are unreadable, so replicas that replaced theirs would serve the
+checkpoint instead of the published weights. Stopping the service discards those records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from cluster import __version__
+from cluster.errors import ConfigError
+from cluster.serving.batching.router import RosterRouter
+from cluster.serving.names import STOP_COMMAND
+from cluster.serving.runtime.ray_private import list_app_details
+from cluster.serving.runtime.ray_session import guard_serve_call
+from cluster.serving.runtime.versions import find_oldest
+
+FIRST_UPGRADABLE = "0.13.0"
+_ROUTER = f"{RosterRouter.__module__}:{RosterRouter.__name__}"
+
+
+def is_upgradable(release: str) -> bool:
+    """Return whether a process of `release` can be restarted as one of this release."""
+    return find_oldest([FIRST_UPGRADABLE, release], release) == FIRST_UPGRADABLE
+
+
+def refuse_earlier_services() -> None:
+    """Raise ConfigError if the connected cluster has an application of such a release.
+
+    That includes one with another name, because `serve.status()` fails beside it.
+    """
+    with guard_serve_call():
+        running = list_app_details()
+    for name, details in running.items():
+        if any(map(_has_earlier_router, details["deployments"].values())):
+            raise ConfigError(
+                f"application {name!r} on this Ray cluster runs an earlier release of "
+                f"reward-cluster, which {__version__} can neither upgrade in place nor run beside. "
+                f"Nothing was changed. Between training runs, stop it with {STOP_COMMAND}, install "
+                "this release on every node and for every trainer, and deploy again with all keys "
+                "and flags"
+            )
+
+
+def _has_earlier_router(deployment: Mapping[str, Any]) -> bool:
+    """Serve's config tells the release even while no replica responds."""
+    router = deployment["deployment_config"]["request_router_config"]["request_router_class"]
+    return router.startswith("cluster.") and router != _ROUTER
