@@ -104,7 +104,7 @@ def _check(
     if not all(map(is_data_uri, sent) if uris is None else sent):
         raise IncompleteInput(
             f"the {kind} needs the pixels of each image, and the service opens no path or URL; "
-            "send base64 data URIs, or use a hook or client of this release, which encodes them"
+            "send base64 data URIs, also in a future, or use a hook or client, which encodes them"
         )
     announces_media = announces_image if name in plan.image_models else has_placeholder
     if not images and announces_media(sample):
