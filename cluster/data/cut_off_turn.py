@@ -1,7 +1,7 @@
 """The empty turn that ends a rollout which stopped before the policy wrote any text.
 
-Without it, a judge would rate an earlier turn. Its reasoning is blank but not empty, so that a
-service of any release reads it as unfinished.
+Without it, a judge would rate an earlier turn. Its reasoning is blank but not empty, so that the
+service reads it as unfinished.
 """
 
 from __future__ import annotations

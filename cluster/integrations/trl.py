@@ -108,14 +108,6 @@ class AsyncRewardFunc(partial[Any]):
     ) -> AsyncRewardFunc:
         return super().__new__(cls, _rewards_async, _Settings(service, failed, group_size, fields))
 
-    def __setstate__(self, state: tuple[Any, ...] | dict[str, Any]) -> None:
-        if isinstance(state, dict):  # In the first release, this was a dataclass.
-            state = (_rewards_async, (_Settings(**state),), {}, None)
-        function, args, *rest = state
-        if not isinstance(args[0], _Settings):  # Earlier releases stored (service, failed).
-            args = (_Settings(*args),)
-        super().__setstate__((function, args, *rest))  # type: ignore[misc]
-
     @property
     def service(self) -> HookService:
         """The service that this function calls."""

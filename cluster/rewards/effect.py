@@ -7,7 +7,7 @@ does, among those that the latter tells apart. A tie counts as a half. A compone
 are not its own judgement, so they count only toward its influence and the total's figures.
 
 The history, `rescore` and `verl_turns` all use this module. Its tables and sums are built-in types
-and arrays, which a process of an earlier release can unpickle and ignore.
+and arrays.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Pickles reward settings so that clients of earlier releases can load them."""
+"""Pickles reward settings for clients, whose release may differ from the service's."""
 
 from __future__ import annotations
 
