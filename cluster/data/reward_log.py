@@ -13,7 +13,7 @@ from functools import cache
 
 from cluster.errors import RewardError, TooLong, escape_controls
 from cluster.forks import ForkSafeLock
-from cluster.types import Score
+from cluster.types import Component, Score
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class RewardLog:
             for name, one in result.components.items():
                 if one.value is None and one.substitute is not None:
                     setting = f"`if_failed: {one.substitute:g}` of the reward {name!r}"
-                    self.record_substitute(setting, one.code, one.message)
+                    self.record_substitute(setting, one)
                 elif one.value is not None and one.source.startswith("call "):
                     self._record_value(name, one.source, one.value)
 
@@ -56,8 +56,10 @@ class RewardLog:
                 if one.warning:
                     self._warn_once(one.warning)
 
-    def record_substitute(self, setting: str, code: str, message: str) -> None:
-        """Count a sample that got the value of `setting` because of this error."""
+    def record_substitute(self, setting: str, failure: RewardError | Component) -> None:
+        """Count a sample that got the value of `setting` because of `failure`."""
+        code = failure.code
+        message = failure.message
         if not self._shows_messages:
             message = "/v1/score returns the whole error for such a sample"
         cause = re.sub(r"\d+", "", _FROM_FIRST_QUOTE.sub("", message))[:200]
@@ -66,7 +68,7 @@ class RewardLog:
             if cause not in uses and len(uses) >= MAX_CAUSES:
                 cause = ""
             uses[cause] = n = uses[cause] + 1
-        if code == TooLong.code and " body" not in message:
+        if code == TooLong.code and failure.kind != "body_too_large":
             message += (
                 ". A model's limit includes the reasoning, unless `engine.answer_only` is set"
             )

@@ -22,7 +22,6 @@ from cluster.integrations.verl_plus import _Share
 from cluster.integrations.verl_settings import SHARE_KEY
 from cluster.rewards.effect import REST, TOTAL, TRAINER, EffectRows, list_unrivalled
 from cluster.serving.client.driver_variables import adopt_driver_variables
-from cluster.serving.names import CANNOT_WAKE
 from cluster.serving.runtime.job_entry import get_own_job
 from cluster.types import Phase, Score
 
@@ -92,7 +91,7 @@ class SharedService:
                 with suppress(InvalidInput):
                     verl_launch.request(app, "wake", max_failed_wakes=MAX_FAILED_WAKES)
         except NotReady as error:
-            if CANNOT_WAKE not in error.message:
+            if error.kind != "cannot_wake":
                 raise
             raise NotReady(
                 f"{error.message}. Under verl_turns, the model must fit beside what verl keeps "

@@ -1,15 +1,11 @@
-"""Counts the samples that get a substitute instead of a reward, and says what that teaches.
-
-The counts are `Sums`, whose unknown statistics an earlier release stores and ignores.
-"""
+"""Counts the samples that get a substitute instead of a reward, and says what that teaches."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 
-from cluster.data.failure_kinds import Failure, classify
 from cluster.data.failures import component_error
-from cluster.errors import RewardError
+from cluster.errors import RewardError, TooLong
 from cluster.rewards.effect import TOTAL, Sums
 from cluster.types import Score
 
@@ -56,10 +52,9 @@ class SubstituteCounts:
         counts["n_results"] += 1
         if failure is None:
             return
-        kind = classify(failure)
-        if kind is Failure.UNFINISHED_REASONING:
+        if failure.kind == "unfinished_reasoning":
             counts["n_unfinished"] += 1
-        elif kind is Failure.TOO_LONG:
+        elif isinstance(failure, TooLong):
             counts["n_overlong"] += 1
         else:
             counts["n_other"] += 1

@@ -104,22 +104,22 @@ async def test_the_calls_of_a_slower_reward_do_not_hide_that_nothing_fits():
         await run_step()
 
 
-UNCOUNTED = [InvalidInput("the response ends in its reasoning"), *LATE[1:]]
+UNCOUNTED = [
+    InvalidInput("the response ends in its reasoning", kind="unfinished_reasoning"),
+    *LATE[1:],
+]
 
 
 @pytest.mark.parametrize("cause", UNCOUNTED)
 def test_a_quoted_message_does_not_disable_the_breaker(cause):
-    error = ScoringFailed(f"reward 'style': the judge's last reply was 'Hm': {cause.message}")
+    error = ScoringFailed(cause.message)
 
     with pytest.raises(ScoringFailed, match="no substitute is used"):
         rewards_of([GOOD] + [error] * 200, failed=-1)
 
 
 @pytest.mark.parametrize("cause", UNCOUNTED)
-@pytest.mark.parametrize(
-    "prefix", ["assistant turn 2: reward 'a': ", "reward 'a': its `when` needs the reward 'b': "]
-)
-def test_a_cause_is_recognized_behind_the_prefixes_of_the_service(cause, prefix):
-    error = type(cause)(prefix + cause.message).blame_sample()
+def test_a_cause_is_recognized_by_its_kind(cause):
+    error = type(cause)("in other words", kind=cause.kind).blame_sample()
 
     assert rewards_of([GOOD] + [error] * 200, failed=-1) == [1] + [-1] * 200

@@ -119,7 +119,9 @@ def test_a_large_step_keeps_its_order_and_its_groups_whole(control, scorer, rewa
 def test_an_outage_is_waited_for_but_a_full_gpu_is_not(control, reward):
     control.wake.side_effect = [NotReady("restarting")] * 20 + [InvalidInput("no model")]
     assert take_turn([make_rollout("12")]).rewards == [1 + reward(("Add.", "12"))]
-    control.wake.side_effect = NotReady("a replica cannot wake up yet: only 2.0 GiB are free")
+    control.wake.side_effect = NotReady(
+        "a replica cannot wake up yet: only 2.0 GiB are free", kind="cannot_wake"
+    )
     with pytest.raises(NotReady, match=r"2\.0 GiB .*free_cache_engine"):
         take_turn([make_rollout("12")])
 

@@ -55,6 +55,10 @@ async def awaited(response, do="length", **row):
     return as_asked(response, do="hang" if do == "hang" else "length", **row)
 
 
+def passes_on(response, kind, **_):
+    raise ScoringFailed("another service failed", kind=kind)
+
+
 def difference(response, messages, answer):
     return int(response) - int(answer)
 

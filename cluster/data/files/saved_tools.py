@@ -8,18 +8,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from cluster.data.files.formats import RowQuery
 from cluster.data.results import call_groups
-from cluster.errors import InvalidInput
+from cluster.errors import get_kind
 from cluster.types import Conversation
 
 logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
-LEFT_OUT = "this model's chat template leaves out"
-"""Identifies the error about a part that a template omits, also from an older service."""
 
 
 def call_queries(
@@ -34,16 +32,12 @@ def call_queries(
     plain = {
         i: query.without_saved_tools
         for i, query in enumerate(queries)
-        if query and query.without_saved_tools and any(map(_lacks_tools, results[i]))
+        if query and query.without_saved_tools and "tools_left_out" in map(get_kind, results[i])
     }
     if not plain:
         return results
     _warn_once()
     return call_groups([plain.get(i, group) for i, group in enumerate(groups)], call)
-
-
-def _lacks_tools(result: Any) -> bool:
-    return isinstance(result, InvalidInput) and f"{LEFT_OUT} `tools`" in result.message
 
 
 @cache

@@ -113,7 +113,7 @@ async def test_one_warning_if_over_a_tenth_is_substituted(monkeypatch, n_cut, n_
 @pytest.mark.parametrize(
     ("error", "words"),
     [
-        (InvalidInput("the response ends in its reasoning").blame_sample(), "teaches brevity"),
+        (InvalidInput("no answer", kind="unfinished_reasoning").blame_sample(), "teaches brevity"),
         (ScoringFailed("no verdict"), "avoid those failures"),
     ],
 )

@@ -221,7 +221,7 @@ def _extract_rewards(
     rewards = select_rewards(results_N, failed, None, "raise", breaker, None)
     _reward_log.record_components(results_N)
     for error in errors:
-        _reward_log.record_substitute("`http.reward_for_failed`", error.code, error.message)
+        _reward_log.record_substitute("`http.reward_for_failed`", error)
     return rewards
 
 
