@@ -24,8 +24,6 @@ from cluster.serving.deadline import encode_deadline
 from cluster.serving.protocol_number import STAMP, check_reply, check_request
 from cluster.types import ChatWithTools, Component, JoinedPair, ModelInfo, Score, Step
 
-UPGRADE_SERVICE = "upgrade the service to the client's version of reward-cluster"
-
 Record = dict[str, Any]
 
 
@@ -69,6 +67,7 @@ def options_to_arguments(options: CallOptions) -> Record:
         "adapter": options.adapter,
         "per_turn": options.per_turn,
         "groups": list(options.groups),
+        "calls": list(options.calls),
     }
     unless_none = {"rewards": options.rewards, "step": options.step}
     return {name: value for name, value in unless_empty.items() if value} | {

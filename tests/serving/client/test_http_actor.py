@@ -16,7 +16,7 @@ from support.http_server import listening
 from support.jobs import find_leaks
 from support.serving import expected, get, until
 
-from cluster import RewardService, connect, disconnect, rewards_of
+from cluster import AsyncRewardService, RewardService, connect, disconnect, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, Unauthorized
 from cluster.serving.client.http import exchange, request_slots
@@ -118,6 +118,29 @@ def test_futures_outlast_the_errors_of_serves_own_proxy(remote, encoder):
         assert rewards_of(get(connect().score.remote(["a"]))) == expected(encoder, ["a"])
 
     assert replies == []
+
+
+@pytest.mark.parametrize("n_rejections", [0, 1])
+def test_the_async_client_merges_calls_with_their_own_groups(remote, encoder, n_rejections):
+    calls = [["a", "b"], ["c"], ["d", "e"], ["f", "g"]]
+    rejections = [Response("Too Large", 413)] * n_rejections
+
+    def behind_gateway(app):
+        async def gateway(scope, *streams):
+            target = rejections.pop() if rejections and scope["path"] == "/v1/score" else app
+            await target(scope, *streams)
+
+        return gateway
+
+    async def score_all(client):
+        return await asyncio.gather(*(client.score(c, groups=[0] * len(c)) for c in calls))
+
+    with remote.running(behind_gateway):
+        results = asyncio.run(score_all(AsyncRewardService()))
+
+    assert [*map(rewards_of, results)] == [expected(encoder, call) for call in calls]
+    merged = [[0, 0, 1], [0, 0, 1, 1]] if n_rejections else [[0, 0, 1, 2, 2, 3, 3]]
+    assert sorted(options.calls for options in remote.scorer.options) == merged
 
 
 def test_a_slow_sample_does_not_hold_back_the_rest_of_a_stream(remote):

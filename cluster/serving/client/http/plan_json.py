@@ -8,14 +8,14 @@ setting needs no new protocol number.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 from cluster.config import RewardConfig, TotalConfig
 from cluster.config.loader import parse_config
 from cluster.credentials import redact
 from cluster.errors import ConfigError, NotReady
-from cluster.rewards.plan import RewardPlan
+from cluster.rewards.plan import RewardPlan, omit_defaults
 
 
 def plan_to_json(plan: RewardPlan | None) -> dict[str, Any]:
@@ -26,8 +26,8 @@ def plan_to_json(plan: RewardPlan | None) -> dict[str, Any]:
     if plan is None:
         return {"plan": None}
     settings = {
-        "rewards": _omit_defaults(redact_rewards(plan)),
-        "total": _omit_defaults(plan.total),
+        "rewards": omit_defaults(redact_rewards(plan)),
+        "total": omit_defaults(plan.total),
     }
     return {"plan": {"id": plan.id, **settings}}
 
@@ -74,17 +74,3 @@ def _strip_credentials(reward: RewardConfig) -> RewardConfig:
     url = reward.judge.url.partition("?")[0]
     options = redact(reward.judge.options)
     return replace(reward, judge=replace(reward.judge, url=url, options=options))
-
-
-def _omit_defaults(value: Any) -> Any:
-    """Convert config dataclasses to dicts of the settings that differ from their defaults."""
-    if isinstance(value, Mapping):
-        return {key: _omit_defaults(child) for key, child in value.items()}
-    if not is_dataclass(value) or isinstance(value, type):
-        return value
-    defaults = type(value)()
-    return {
-        field.name: _omit_defaults(getattr(value, field.name))
-        for field in fields(value)
-        if getattr(value, field.name) != getattr(defaults, field.name)
-    }
