@@ -56,7 +56,21 @@ def choose_temp_dir() -> Path:
 def restrict_to_owner() -> None:
     """Close the connected Ray's session folder, and the default token file, to other users."""
     if session := get_session_dir():
-        Path(session).chmod(0o700)
+        _hide(Path(session))
     token_file = get_default_token_file()
     with suppress(OSError):  # It may be missing, or in a read-only home folder.
         token_file.chmod(token_file.stat().st_mode & stat.S_IRWXU)
+
+
+def _hide(session: Path) -> None:
+    """Move `session` into a private folder, and leave a link. Each new worker resets its mode."""
+    entering = stat.S_IXGRP | stat.S_IXOTH
+    if not all(folder.stat().st_mode & entering for folder in session.parents):
+        return
+    private = session.with_name(f"{session.name}.private")
+    try:
+        private.mkdir(mode=0o700)
+    except FileExistsError:  # The build of another application was first.
+        return
+    session.rename(private / session.name)
+    session.symlink_to(Path(private.name, session.name))

@@ -6,6 +6,8 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from ray._common.utils import try_to_create_directory
+from support.permissions import others_can_read
 from support.serve_command import own_environment, python
 
 from cluster.serving.runtime import ray_files
@@ -29,6 +31,7 @@ def shared(monkeypatch):
         monkeypatch.delenv("RAY_TMPDIR", raising=False)
         monkeypatch.setattr(tempfile, "tempdir", folder)
         monkeypatch.setattr(ray_files, "get_short_temp_dir", lambda: Path(folder))
+        Path(folder).chmod(0o755)
         yield Path(folder)
 
 
@@ -39,11 +42,25 @@ def test_a_new_rays_logs_and_token_are_private(tmp_path, shared):
 
     logs = Path(python("-c", START, env=env).splitlines()[-1])
 
-    own_folder = shared / f"ray-{os.getuid()}"
-    assert logs.is_relative_to(own_folder)
-    assert get_mode(own_folder) == 0o700
-    assert get_mode(logs.parent) == 0o700
+    assert logs.is_relative_to(shared / f"ray-{os.getuid()}")
+    assert not others_can_read(logs)
     assert get_mode(tmp_path / ".ray/auth_token") == 0o600
+
+
+def test_a_session_in_a_shared_folder_stays_private_when_a_worker_opens_it(shared, monkeypatch):
+    session = shared / "session_1"
+    session.mkdir()
+    log = session / "log"
+    log.write_text("a job's name")
+    monkeypatch.setattr(ray_files, "get_session_dir", lambda: str(session))
+    assert others_can_read(log)
+
+    ray_files.restrict_to_owner()
+    ray_files.restrict_to_owner()  # as for a second application
+    try_to_create_directory(str(session))
+
+    assert not others_can_read(log)
+    assert log.read_text() == "a job's name"
 
 
 def test_an_open_token_is_closed_and_kept(tmp_path, monkeypatch):

@@ -4,7 +4,6 @@ ops/test-oldest runs these on a Ray that has no token by default, and whose repl
 """
 
 import signal
-import stat
 import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -13,6 +12,7 @@ import httpx
 import psutil
 import pytest
 import yaml
+from support.permissions import others_can_read
 from support.serve_command import TEST_TIMEOUT_S, Program, find_ray_address, ray_node, run
 from support.serving import until
 
@@ -26,6 +26,7 @@ RULES = {"rewards": {"has_digit": {"rule": {"regex": {"pattern": r"\d"}}}}}
 @pytest.fixture
 def env(lone_env):
     """Without fork servers, Ray's processes are the command's descendants, as a user's are."""
+    Path(lone_env["RAY_TMPDIR"]).chmod(0o755)
     return lone_env | {"FORK_SERVERS": "", "RAY_prestart_worker_first_driver": "0"}
 
 
@@ -74,17 +75,13 @@ def count_ports_of_replicas(pid):
     return [sum(c.status == "LISTEN" for c in each.net_connections()) for each in replicas]
 
 
-def get_mode(*parts):
-    return stat.S_IMODE(Path(*parts).stat().st_mode)
-
-
 @pytest.mark.ray
 def test_with_the_token_on_it_serves_without_open_files_or_replica_ports(env, tmp_path):
     with serve_run(env | {"RAY_AUTH_MODE": "token"}, tmp_path) as command:
         assert score(command) == [1, 0]
         assert count_ports_of_replicas(command.pid) == [1, 1, 1]
-        assert get_mode(env["RAY_TMPDIR"], "ray/session_latest") == 0o700
-        assert get_mode(env["HOME"], ".ray/auth_token") == 0o600
+        assert not others_can_read(Path(env["RAY_TMPDIR"], "ray/session_latest/logs"))
+        assert Path(env["HOME"], ".ray/auth_token").stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.ray
@@ -107,7 +104,7 @@ def test_a_users_own_cluster_without_a_token_is_accepted_and_left_open(env, tmp_
         with serve_run(env, tmp_path, "--address", address) as command:
             assert score(command) == [1, 0]
             assert count_ports_of_replicas(node.pid) == [1, 1, 1]
-            assert get_mode(env["RAY_TMPDIR"], "ray/session_latest") == 0o777
+            assert others_can_read(Path(env["RAY_TMPDIR"], "ray/session_latest/logs"))
 
 
 @pytest.mark.thorough
