@@ -109,7 +109,7 @@ def main(work: Path) -> None:
     )
 
     command = [Path(sys.executable).with_name("serve"), "run", work / "config.yaml"]
-    with subprocess.Popen(command) as service:
+    with subprocess.Popen(command, env={"RAY_AUTH_MODE": "token", **os.environ}) as service:
         memory = MemoryMonitor(service.pid)
         memory.start()
         try:
