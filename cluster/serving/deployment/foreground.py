@@ -56,6 +56,7 @@ from cluster.serving.deployment.terminal_log import log_to_file
 from cluster.serving.deployment.upgrade import list_release_warnings
 from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.runtime import ray_session, ray_watch
+from cluster.serving.runtime.earlier_release import refuse_earlier_services
 from cluster.serving.runtime.ray_patches import disable_auto_init, filter_log_lines
 from cluster.serving.runtime.ray_private import make_metrics_options
 from cluster.serving.runtime.registry import list_services, register_service
@@ -117,6 +118,7 @@ def serve_until_signalled(
         else:
             with reporting_wait("joining Ray and checking its nodes", echo):
                 _join(schema, address, timeout_s, echo)
+            refuse_earlier_services()
             stack.enter_context(log_own_applications(schema, echo))
             if schema.proxy_location != "Disabled":
                 wait_for_serve_of_jobs()
