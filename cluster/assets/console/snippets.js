@@ -13,9 +13,9 @@ export function rankBody({ messages, responses, fields }) {
 export function asCurl(comparison) {
   const body = JSON.stringify(rankBody(comparison), null, 1).replaceAll("'", "'\\''");
   return [
-    `curl '${location.origin}${BASE}v1/rank' \\`,
-    "  -H 'Content-Type: application/json' \\",
-    '  -H "Authorization: Bearer $REWARD_API_KEY" \\',
+    // Other users can see a program's arguments, but `echo` is built into the shell.
+    `echo "Authorization: Bearer $REWARD_API_KEY" | curl '${location.origin}${BASE}v1/rank' \\`,
+    "  -H @- -H 'Content-Type: application/json' \\",
     `  -d '${body}'`,
   ].join("\n");
 }
@@ -30,10 +30,9 @@ export function asPython(comparison) {
     "import httpx",
     "",
     `body = ${comparison.fields ? `json.loads(r"""${body}""")` : body}`,
-    'key = os.environ.get("REWARD_API_KEY", "")',
-    "response = httpx.post(",
-    `    "${location.origin}${BASE}v1/rank", json=body, headers={"Authorization": f"Bearer {key}"}, timeout=60`,
-    ")",
+    'key = os.environ.get("REWARD_API_KEY")',
+    'headers = {"Authorization": f"Bearer {key}"} if key else {}',
+    `response = httpx.post("${location.origin}${BASE}v1/rank", json=body, headers=headers, timeout=60)`,
     "response.raise_for_status()",
     'for entry in response.json()["ranking"]:',
     '    print(entry["response"], entry.get("reward"), entry.get("error"))',

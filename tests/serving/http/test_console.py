@@ -93,6 +93,30 @@ def test_a_pasted_row_gives_its_responses_or_the_reason_why_not(pasted, expected
         assert json.loads(output) == {"messages": PROMPT, "responses": expected}
 
 
+def make_snippet(function, url):
+    script = (CONSOLE / "snippets.js").read_text().replace('import { BASE } from "./api.js";', "")
+    script += f"const BASE = '/', location = {{origin: '{url}'}};"
+    script += f"""console.log({function}({{messages: "It's 7 + 5?", responses: ["12"]}}));"""
+    node = [installed("node"), "--input-type=module", "--eval", script]
+    return subprocess.check_output(node, text=True)
+
+
+def test_the_python_snippet_needs_no_key(listen, http_app, monkeypatch, capsys):
+    monkeypatch.delenv("REWARD_API_KEY", raising=False)
+    monkeypatch.setenv("no_proxy", "*")
+    exec(make_snippet("asPython", listen(http_app())), {})
+    assert re.fullmatch(r"0 \S+ None\n", capsys.readouterr().out)
+
+
+def test_the_curl_snippet_sends_its_key_but_not_as_an_argument(console_url, tmp_path):
+    snippet = make_snippet("asCurl", console_url)
+    spy = f'curl() {{ echo "$@" >arguments; {installed("curl")} -s --noproxy "*" "$@"; }}\n'
+    shell = ["env", "REWARD_API_KEY=open-sesame", installed("bash"), "-c", spy + snippet]
+
+    assert len(json.loads(subprocess.check_output(shell, cwd=tmp_path))["ranking"]) == 1
+    assert "open-sesame" not in (tmp_path / "arguments").read_text()
+
+
 def rank(page):
     page.get_by_role("button", name="Rank", exact=True).click()
     return texts(page, ".results:not(.stale) .card .text")
