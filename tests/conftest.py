@@ -25,6 +25,7 @@ pytest_plugins = [
     "support.diagnostics",
     "support.garbage",
     "support.hub",
+    "support.in_process",
     "support.leftovers",
     "support.progress",
     "support.shared_service",

@@ -80,7 +80,8 @@ def test_kubernetes_serves_what_serve_config_says(kind, tmp_path, monkeypatch):
     [expected_app] = expected["applications"]
     expected_app["args"]["replica"] = {"gpus_may_join": True}
     expected_app["autoscaling_policy"]["policy_kwargs"]["release_s"] = ANY
-    expected_app["deployments"].append({"name": names.INGRESS})
+    if kind == "rayservice":  # The other has no keys, so its Ingress stays on the head.
+        expected_app["deployments"].append({"name": names.INGRESS})
     # Serve replaces a deployment's actor options as a whole, so the files repeat the defaults.
     resources = {
         names.REPLICA: {"num_gpus": 1} | ({"num_cpus": 0} if kind == "raycluster" else {}),

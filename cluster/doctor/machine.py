@@ -89,7 +89,5 @@ def _check_port() -> Check:
 def _check_keys() -> Check:
     if os.environ.get(KEYS_VARIABLE):
         return Check("API keys", "ok", f"`serve` uses the keys in {KEYS_VARIABLE}")
-    text = (
-        f"{KEYS_VARIABLE} is not set, so a service will accept only local requests, without a key"
-    )
+    text = f"{KEYS_VARIABLE} is not set, so a service will answer only you, on this machine"
     return Check("API keys", "note", text)

@@ -243,7 +243,7 @@ def drive(own_address: str) -> None:
     quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     ray.init(f"{SUBNET}1:{PORT}", _node_ip_address=own_address, **quiet)
     logging.getLogger("ray.serve").setLevel(logging.ERROR)
-    serve.start()
+    serve.start(proxy_location="HeadOnly")
     start: Any = RolloutWorker
     workers: list[Any] = []
     for line in sys.stdin:

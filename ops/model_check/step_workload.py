@@ -2,6 +2,7 @@
 
 import base64
 import json
+import os
 import random
 import re
 import shutil
@@ -17,6 +18,7 @@ from transformers.convert_slow_tokenizer import TikTokenConverter
 import cluster
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig, ReplicaConfig, SchedulerConfig
 from cluster.serving.deployment.local_cluster import free_port, local_service
+from cluster.serving.runtime.serve_switches import HAPROXY, is_on
 from cluster.types import TokenIds
 
 GROUP_SIZE = 8
@@ -75,7 +77,10 @@ def simulated_service(folder: Path) -> Iterator[str]:
         engine=EngineConfig(model=str(folder), device="cpu"),
         replica=ReplicaConfig(backend="sleep"),
         scheduler=SchedulerConfig(dedupe_s=0),
-        http=HttpConfig(max_requests=1024),  # Plain posts over that many connections do not retry.
+        http=HttpConfig(
+            max_requests=1024,  # Plain posts over that many connections do not retry.
+            open_to_network=is_on(HAPROXY, os.environ),  # It hides the callers.
+        ),
     )
     replicas = {"num_replicas": 8, "ray_actor_options": {"num_cpus": 0}}
     port = free_port()

@@ -88,7 +88,7 @@ def find_pid(part, service):
 
 
 def test_serve_prints_its_address_and_how_a_trainer_joins(service, env):
-    assert re.search(f"\nServing on {service.url}, open, no keys, .*Ctrl-C to stop.\n", service.log)
+    assert re.search(f"\nServing on {service.url}, no keys, .*Ctrl-C to stop.\n", service.log)
     service.wait_for("  export ")
     [join] = re.findall(r"ray\.init\(address=\S+?\)", service.log)
     exports = dict(re.findall(r"^  export (\S+)=(\S+)$", service.log, re.M))

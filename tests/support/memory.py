@@ -88,7 +88,7 @@ async def measured(app, path, body):
 
 
 if __name__ == "__main__":
-    app = build_http_app(Scorer(HttpConfig()), HttpConfig())
+    app = build_http_app(Scorer(HttpConfig()), HttpConfig(open_to_network=True))
     asyncio.run(measured(app, "/v1/rank", b'{"prompt": "a", "responses": ["b"]}'))  # warm-up
     for kind, request in KINDS.items():
         if (child := os.fork()) == 0:

@@ -16,7 +16,12 @@ from typing import Any
 
 import yaml
 from pydantic import BaseModel, ValidationError
-from ray.serve.config import AutoscalingConfig, AutoscalingPolicy, RequestRouterConfig
+from ray.serve.config import (
+    AutoscalingConfig,
+    AutoscalingPolicy,
+    ProxyLocation,
+    RequestRouterConfig,
+)
 from ray.serve.schema import (
     DeploymentSchema,
     LoggingConfig,
@@ -77,6 +82,9 @@ def load_config_file(
         schema.logging_config = LoggingConfig(enable_access_log=False)
     if host:
         schema.http_options.host = host
+    if "proxy_location" not in values and schema.http_options.host in check.LOOPBACK:
+        # With Serve's default, a proxy on every node, a service cannot identify its callers.
+        schema.proxy_location = ProxyLocation.HeadOnly
     if args:
         app = _get_only_app(schema, path)
         app.args = merged(app.args, args)

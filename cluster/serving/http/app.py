@@ -44,6 +44,7 @@ Scores conversations with a reward model.
 - With `transforms` a score also has a `transformed_reward`, and the response lists the transforms.
 - Every error, of a call or of an item, is `{code, message, item}`; the message explains the fix.
 - With API keys configured, every scoring route requires `Authorization: Bearer <key>`.
+- Without them, the service answers only the user who runs it, unless it is open to the network.
 - With admin keys configured, `/sleep` and `/wake_up` require an admin key.
 - Every response has an `X-Request-Id` header, which is also logged. It echoes the request's header,
   or holds a generated id.

@@ -1,6 +1,6 @@
 """The web console at `/`, served from package files only.
 
-The page itself needs no API key, but its requests to the service do.
+Anyone may load the page itself, but its requests to the service are checked like any other.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ passes on the caller's address, and the Ingress must run on that proxy's node, t
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,7 +19,7 @@ from cluster.serving.http.own_user import can_identify_callers
 from cluster.serving.names import INGRESS
 from cluster.serving.runtime.placement import HEAD_RESOURCE, is_on_head, place_on_head
 from cluster.serving.runtime.ray_patches import is_loopback_address
-from cluster.serving.runtime.ray_private import get_proxy_location, uses_haproxy
+from cluster.serving.runtime.ray_private import get_proxy_location, list_app_details, uses_haproxy
 from cluster.serving.runtime.serve_switches import HAPROXY
 
 
@@ -47,8 +48,23 @@ def place_keyless_ingress(config: HttpConfig, submitted: Mapping[str, Any]) -> d
     return {"ray_actor_options": {"num_cpus": 0, **place_on_head()}}
 
 
-def find_caller_problem() -> str | None:
-    """Return an error message if Serve has a proxy whose callers this Ingress cannot identify."""
+def check_callers(app: str) -> str | None:
+    """Check that this Ingress of `app`, which has no keys, can identify its callers.
+
+    An application without a route has none, and may start. Serve can give it a route later without
+    telling the Ingress, so the result is then the reason to refuse those callers, if there is one.
+
+    Raises:
+        ConfigError: It cannot, and `app` has a route.
+    """
+    problem = _find_caller_problem()
+    if problem and list_app_details().get(app, {}).get("route_prefix"):
+        raise ConfigError(problem)
+    return problem
+
+
+@functools.cache
+def _find_caller_problem() -> str | None:
     if get_proxy_location() == "Disabled":
         return None
     if problem := _find_proxy_problem():

@@ -1,6 +1,6 @@
 """`GET /metrics`: one application's series, collected from the metrics agents of Ray's nodes.
 
-The route requires an API key, unlike vLLM's, because labels hold the names of jobs.
+The route is guarded like those that score, unlike vLLM's, because labels hold the names of jobs.
 """
 
 from __future__ import annotations

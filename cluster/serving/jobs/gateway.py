@@ -25,9 +25,9 @@ from cluster.errors import ConfigError, NotReady, Overloaded, TooSlow
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.http.errors import REQUEST_ID_HEADER, read_or_create_request_id
+from cluster.serving.http.own_user import is_own_user
 from cluster.serving.http.proxy_errors import ProxyErrors, make_gateway_response
 from cluster.serving.http.upload_timer import UploadTimer
-from cluster.serving.jobs.peers import Peers
 from cluster.serving.names import INGRESS
 from cluster.serving.runtime.job_entry import JobEntry
 
@@ -57,7 +57,6 @@ class Gateway:
         self._configs = configs
         self._credentials = f"Bearer {key}".encode()
         self._ingresses = {app: AppHandle(app, INGRESS) for app in configs}
-        self._peers = Peers()
         # A busy trainer can pause on any number of connections, and strangers' bodies are not read.
         self._timers = {app: UploadTimer(each, has_slots=False) for app, each in configs.items()}
 
@@ -105,7 +104,7 @@ class Gateway:
         config = self._configs[app]
         headers = request.headers.raw
         given = dict(headers).get(b"authorization")
-        if given is None and await self._is_own_user(request):
+        if given is None and self._is_own_user(request):
             given = self._credentials
             headers = [*headers, (b"authorization", given)]
         key = (given or b"").rpartition(b" ")[2]
@@ -141,15 +140,13 @@ class Gateway:
                     break
         return bytes(body)
 
-    async def _is_own_user(self, request: Request) -> bool:
+    def _is_own_user(self, request: Request) -> bool:
         """Return whether the user sent this request, rather than a website in their browser."""
         host = request.headers.get("host", "").lower()
         own_url = f"http://{host}"
         if host.partition(":")[0] not in LOOPBACK and own_url != self._job.url.lower():
             return False
-        if request.headers.get("origin", own_url) != own_url or request.client is None:
-            return False
-        return await self._peers.is_own_user(request.client, request["server"])
+        return request.headers.get("origin", own_url) == own_url and is_own_user(request)
 
 
 def _discard_error(response: asyncio.Future[Any]) -> None:

@@ -80,7 +80,7 @@ def run_gateway(name, service, folder):
 
 @pytest.fixture
 def app(http_app):
-    return FlakyApp(http_app())
+    return FlakyApp(http_app(open_to_network=True))
 
 
 @pytest.fixture(params=["haproxy", "nginx"])
@@ -104,6 +104,13 @@ def test_a_lasting_failure_is_reported_as_an_outage(url, app):
     assert httpx.post(f"{url}/v1/score", json={}, trust_env=False).status_code == 502
     with pytest.raises(NotReady, match="gave up on the reward service"):
         HttpClient(url, patience_s=0.0).score(CHATS)
+
+
+def test_the_shipped_proxy_does_not_open_a_service_without_keys(http_app, listen, tmp_path):
+    with run_gateway("haproxy", listen(http_app()).removeprefix("http://"), tmp_path) as url:
+        response = httpx.get(f"{url}/v1/status", trust_env=False)
+    assert response.status_code == 401
+    assert "came through a proxy" in response.text
 
 
 def test_a_call_above_the_default_body_limit_of_nginx_is_split(url):

@@ -91,5 +91,5 @@ def test_keys_and_weights_take_effect(form, ray_cluster, http_port, tmp_path, mo
     assert "changed" not in output
     assert list_accepted() == ["second"]
 
-    assert ", open, no keys, " in deploy("--drop-keys")
+    assert ", no keys, " in deploy("--drop-keys")
     assert post("").is_success

@@ -126,7 +126,7 @@ def test_the_command_fails_if_the_service_has_other_keys(run_serve, monkeypatch)
     monkeypatch.setattr("cluster.serving.deployment.running_keys.SETTLE_TIMEOUT_S", 0)
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "first")
     output = run_serve({"args.replica.backend": "sleep"}, status=2)
-    assert "has not taken this command's API keys, and runs with its own (open, no keys)" in output
+    assert "has not taken this command's API keys, and runs with its own (no keys)" in output
     assert "Serving on" not in output
 
 

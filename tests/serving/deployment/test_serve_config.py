@@ -196,7 +196,7 @@ def test_flags_override_the_args_of_the_only_application(load):
 @pytest.mark.parametrize(
     ("flags", "keys", "status", "message"),
     [
-        ("--engine.token-budget=4096", None, 0, "valid; open, no keys"),
+        ("--engine.token-budget=4096", None, 0, "valid; no keys"),
         ("", "a,b", 0, "valid; 2 keys"),
         ("--engine.device=cuda", None, 2, "num_gpus"),
         ("--non-blocking", None, 2, "requires --address"),

@@ -45,7 +45,9 @@ def assert_error(response, error, dialect, form):
         "plain": {"error": native},
         "openai": {"error": openai},
         "flat": openai | {"object": "error"},
-        "infinity": {"detail": "Unauthorized"} if status == 401 else {"error": openai},
+        "infinity": {"detail": "Unauthorized", "message": openai["message"]}
+        if status == 401
+        else {"error": openai},
         "sglang": {"error": {"message": ANY}},
         "tei": {"error": ANY, "error_type": TEI_ERROR_TYPES.get(status, "Backend")},
         "triton": {"error": str(response.json().get("error"))},

@@ -120,6 +120,14 @@ def test_another_user_is_refused(first):
         assert json.loads(subprocess.check_output(curl))["error"]["code"] == "unauthorized"
 
 
+def test_a_forwarded_request_needs_the_key(first):
+    url = f"{first.getenv('REWARD_CLUSTER_URL')}/v1/status"
+    key = {"Authorization": f"Bearer {first.getenv('REWARD_API_KEY')}"}
+    with httpx.Client(trust_env=False, timeout=120, headers={"Forwarded": "for=a"}) as client:
+        assert "the job's REWARD_API_KEY" in client.get(url).json()["error"]["message"]
+        assert client.get(url, headers=key).status_code == 200
+
+
 def test_a_trainer_without_a_hook_needs_only_the_url(second):
     url = second.ask("__import__('sys').argv[-1]")
     body = {"query": ["HiHello"], "prompts": ["Hi"]}

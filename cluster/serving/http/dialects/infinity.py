@@ -41,9 +41,9 @@ def _render(parsed: Parsed, rewarded: RequestRewards) -> Any:
 
 def _format_error(error: RewardError) -> tuple[int, Any]:
     status = error.http_status
-    if isinstance(error, Unauthorized):
-        return status, {"detail": "Unauthorized"}
     message = escape_invalid_utf8(str(error))
+    if isinstance(error, Unauthorized):
+        return status, {"detail": "Unauthorized", "message": message}
     phrase = HTTPStatus(status).phrase if status in set(HTTPStatus) else "Client closed request"
     return status, {"error": {"message": message, "type": phrase, "param": None, "code": status}}
 
