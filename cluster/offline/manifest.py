@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import MISSING, Field, asdict, fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
 from cluster import __version__
-from cluster.credentials import redact
 from cluster.data.files.input_files import InputDigest
 from cluster.data.files.jsonl import atomic_writer
+from cluster.data.files.manifest_migration import HAS_ADAPTER_REVISIONS, migrate
 from cluster.engine.checkpoint.revisions import LOCAL_REVISION_PREFIX
 from cluster.errors import ConfigError
-from cluster.types import OWN_PAD_TAG, SCORING_VERSION
 
 NAME = "made_from.json"
 """The file name of the manifest, which keeps a run from resuming with different inputs."""
@@ -41,12 +40,7 @@ MUTABLE_ENGINE_KEYS = tuple(
 Some affect only speed and memory. The others select the model. A change of model is still detected,
 because the model name and revision that scores report are checked separately.
 """
-_OPEN_SETTINGS = {"pad_token": "auto", "bos": "tokenizer", "chat_template": None}
-"""The engine settings without which a model may be refused, with their defaults."""
 _FINISHED = "finished_step"
-_HAS_ADAPTER_REVISIONS = "adapter_revisions"
-"""A manifest key that earlier releases did not write. If it is set, a recorded model revision also
-covers any LoRA adapter that is stored in the model's folder."""
 _INPUTS = {
     "data": "dataset",
     "prompts_digest": "prompts",
@@ -84,17 +78,13 @@ def claim(
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / NAME
     if path.exists():
-        manifest = _drop_credentials(read_manifest(folder))
-        other = [*_find_differences(manifest, made_from)]
-        if not manifest.get(_HAS_ADAPTER_REVISIONS):
-            remaining = dict(_find_differences(manifest, _edit_texts(made_from, _strip_adapter)))
-            other = [(key, how) for key, how in other if key in remaining]
-        if manifest.get("scoring_version", 1) < SCORING_VERSION:
-            remaining = dict(_find_differences(manifest, _edit_texts(made_from, _strip_own_pad)))
-            other = [(key, how) for key, how in other if key in remaining]
+        manifest = read_manifest(folder)
+        untagged = _remove_tags(made_from, manifest["unrecorded_tags"])
+        remaining = dict(_find_differences(manifest, untagged))
+        other = [each for each in _find_differences(manifest, made_from) if each[0] in remaining]
         if settings is not None:
             other += _find_differences(manifest, settings)
-        free = [*free, *_list_unchosen_keys(manifest)]
+        free = [*free, *manifest["unchosen"]]
         changed = [
             how for key, how in other if not any(f"{key}.".startswith(f"{f}.") for f in free)
         ]
@@ -106,25 +96,32 @@ def claim(
     config = {} if settings is None else asdict(settings)
     done = {_FINISHED: finished(folder)}
     versions = {"version": __version__, "format_version": FORMAT_VERSION}
-    marks = {_HAS_ADAPTER_REVISIONS: True}
+    marks = {HAS_ADAPTER_REVISIONS: True}
     _write(path, {**versions, **config, **made_from, **done, **marks})
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
-    """Return the manifest of the run in `folder`, or an empty one if no run has begun there.
+    """Return the manifest of the run in `folder`, after `migrate`, or {} if no run began there.
 
     Raises:
         ConfigError: If a later release wrote the folder in a newer format.
     """
     path = folder / NAME
-    manifest = dict(json.loads(path.read_text())) if path.exists() else {}
+    if not path.exists():
+        return {}
+    manifest = json.loads(path.read_text())
     if manifest.get("format_version", 1) > FORMAT_VERSION:
         raise ConfigError(
             f"{folder} was written by reward-cluster {manifest.get('version')} in format version "
             f"{manifest['format_version']}, but {__version__} reads versions up to "
             f"{FORMAT_VERSION}; upgrade reward-cluster to resume the run"
         )
-    return manifest
+    return migrate(manifest)
+
+
+def read_first_version(folder: Path, current: int) -> int:
+    """Return the scoring version that the run in `folder` began with, or `current` if it is new."""
+    return int(read_manifest(folder).get("scoring_version", current))
 
 
 def is_commit(revision: str) -> bool:
@@ -132,55 +129,19 @@ def is_commit(revision: str) -> bool:
     return re.fullmatch("[0-9a-f]{40}", revision) is not None
 
 
-def _list_unchosen_keys(manifest: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the settings that a run may get once, because its model may be refused without them.
-
-    The releases that guessed instead did not record `pad_token`.
-    """
-    for section in ("engine", "reward_settings"):
-        stored = manifest.get(section)
-        if stored and "pad_token" not in stored:
-            for key, default in _OPEN_SETTINGS.items():
-                if stored.get(key, default) == default:
-                    yield f"{section}.{key}"
-
-
-def _drop_credentials(manifest: dict[str, Any]) -> dict[str, Any]:
-    """Remove the judges' credentials that releases before 0.3.0 recorded."""
-    rewards = manifest.get("rewards")
-    for reward in rewards.values() if isinstance(rewards, dict) else ():
-        if isinstance(reward, dict) and (judge := reward.get("judge")):
-            judge |= {"url": judge["url"].partition("?")[0], "options": redact(judge["options"])}
-    return manifest
-
-
-def _edit_texts(value: Any, edit: Callable[[str], str]) -> Any:
-    """Apply `edit` to every string nested in `value`."""
+def _remove_tags(value: Any, patterns: Collection[str]) -> Any:
+    """Remove each match of `patterns` from every string nested in `value`."""
     if isinstance(value, dict):
-        return {key: _edit_texts(child, edit) for key, child in value.items()}
+        return {key: _remove_tags(child, patterns) for key, child in value.items()}
     if isinstance(value, list):
-        return [_edit_texts(child, edit) for child in value]
-    return edit(value) if isinstance(value, str) else value
-
-
-def _strip_adapter(text: str) -> str:
-    """Remove the suffix `+adapter-HASH` from a local model revision.
-
-    The suffix identifies an adapter that is stored in a full model's folder. Earlier releases did
-    not record it, so it must be ignored in comparisons with their manifests.
-    """
-    return re.sub(r"\+adapter-\w+", "", text) if LOCAL_REVISION_PREFIX in text else text
-
-
-def _strip_own_pad(text: str) -> str:
-    """Remove the tag that an adapter's revision can gain along with a new scoring version."""
-    return text.replace(OWN_PAD_TAG, "")
+        return [_remove_tags(child, patterns) for child in value]
+    return re.sub("|".join(patterns), "", value) if isinstance(value, str) else value
 
 
 def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
     """Return whether two model revisions differ only in that `stored` lacks a commit hash.
 
-    Earlier releases stored "unknown" or a branch name where the current one stores a commit hash.
+    It then has "unknown" or a branch name, which says nothing about the commit that the run used.
     """
     if not (key.endswith(".revision") or key in ("start", "policy.1")):
         return False
@@ -222,10 +183,7 @@ def _find_differences(
     if isinstance(now, InputDigest):
         if not now.same_as(stored):
             by_content = "its content differs"
-            by_stamps = (
-                "its path, size or modification time differs; release 0.1 identified inputs by "
-                "those"
-            )
+            by_stamps = "its path, size or modification time differs, by which the run knows it"
             yield key, f"{key} ({by_content if isinstance(stored, Mapping) else by_stamps})"
     elif is_dataclass(now) and isinstance(stored, Mapping):
         old_names = {new: old for old, new in getattr(now, "renamed", {}).items()}

@@ -1,9 +1,8 @@
 """Resuming a run after an upgrade has changed defaults, token ids or rewards.
 
 The scoring version is a number that increases when a release changes some rewards. A run's manifest
-(made_from.json) keeps the one that the run began with. A *legacy* run began in a release that did
-not record it. Those releases differ in two ways: they deleted the BOS tokens that chat templates
-write, and setting one key of a nested config section reset the section's other keys.
+(made_from.json) keeps the one that the run began with. `migrate` says what else held back then, and
+the functions here apply that to the run's settings, prompts and reward model.
 """
 
 from __future__ import annotations
@@ -25,23 +24,6 @@ C = TypeVar("C")
 PROBE_PROMPT: list[Message] = [{"role": "user", "content": "Hi"}]
 
 
-def is_legacy(manifest: Mapping[str, Any]) -> bool:
-    """Return whether the run began in an old release that did not record `scoring_version`."""
-    return bool(manifest) and ("scoring_version" not in manifest or bool(manifest.get("legacy")))
-
-
-def build_version_record(folder: Path, scoring_version: int) -> dict[str, Any]:
-    """Return the scoring code version to record for the run in `folder`.
-
-    A resumed run keeps the version that it began with, and a new run gets `scoring_version`. The
-    dict has the keys `scoring_version` and `legacy`. `legacy` is true if the run began in a release
-    that recorded no version.
-    """
-    manifest = read_manifest(folder)
-    first_version = manifest.get("scoring_version", 1) if manifest else scoring_version
-    return {"scoring_version": first_version, "legacy": is_legacy(manifest)}
-
-
 def report_version_change(unit: str, n_done: int, stored: int, current: int, say: Say) -> None:
     """Tell the user if a training run resumes with scoring code that may give other rewards.
 
@@ -61,12 +43,11 @@ def list_reread_keys(
 ) -> list[str]:
     """Return `[key]` if the digests of a run's prompts may differ only because of an upgrade.
 
-    Release 0.3.0 reads templated text and tool calls differently, so the same file can give other
+    Templated text and tool calls were read differently at first, so the same file can give other
     messages. The manifest then gets the new digests, which are checked from the next resume on.
     """
     manifest = read_manifest(folder)
-    is_older = str(manifest.get("version", "0.1")).split(".")[:2] in (["0", "1"], ["0", "2"])
-    if manifest.get(key, digests) == digests or not is_older:
+    if manifest.get(key, digests) == digests or manifest["has_current_prompts"]:
         return []
     if not any(prompt.is_converted for prompt in prompts):
         return []
@@ -79,18 +60,19 @@ def list_reread_keys(
 
 
 def restore_section_values(config: C, manifest: Mapping[str, Any], name: str, say: Say) -> C:
-    """Return `config` with the nested settings that a run of an earlier release actually used.
+    """Return `config` with the nested settings that the run actually used.
 
-    In those releases, setting one key of a section, such as `sampling.n`, reset its other keys to
-    the defaults of the section's class. Now they keep the algorithm's defaults, so the same config
-    file gives other values, which would prevent resuming.
+    Under `resets_sections`, the config file that began the run gave other values than it does
+    today, which would prevent resuming.
 
     Args:
         config: The settings of the algorithm, such as a `RaftConfig`.
-        manifest: The settings that the run recorded when it began.
+        manifest: The run's manifest, or {} for a new run.
         name: The key of `config` in the run's settings, for messages.
         say: Receives a line for each restored value.
     """
+    if not manifest.get("resets_sections"):
+        return config
     restored: Any = config
     defaults = type(restored)()
     for outer in fields(restored):
@@ -119,13 +101,14 @@ def restore_commit(config: EngineConfig, made_by: Mapping[str, Any]) -> EngineCo
     return config
 
 
-def restore_reward_ids(config: EngineConfig, say: Say) -> EngineConfig:
-    """Return the reward model's settings for resuming a legacy run.
+def restore_reward_ids(config: EngineConfig, manifest: Mapping[str, Any], say: Say) -> EngineConfig:
+    """Return the settings under which the reward model keeps the token ids of the run.
 
-    Legacy releases deleted the chat template's BOS tokens. If that changes the token ids of this
-    model, `bos` is set to "strip", which deletes them too, so that the run's rewards stay
-    comparable. They deleted none if the reward head has its own BOS policy.
+    The run's `default_bos` is set if it changes the ids of this model, so that the rewards stay
+    comparable. It did not apply if the reward head has its own BOS policy.
     """
+    if manifest.get("default_bos") != "strip":
+        return config
     head = resolve_custom_head(config)
     if config.bos != "tokenizer" or (head and head.bos != "tokenizer"):
         return config

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -22,7 +23,6 @@ from cluster.offline.run_folder import check_run_folder, list_checkpoints
 from cluster.offline.runs import Progress, Run, Say
 from cluster.offline.scorers import plan_record
 from cluster.offline.upgrades import (
-    is_legacy,
     restore_commit,
     restore_reward_ids,
     restore_section_values,
@@ -91,9 +91,9 @@ def has_stages(folder: Path) -> bool:
 def restore_settings(config: C, name: str, seeds: Sequence[int], app: str | None, say: Say) -> C:
     """Return `config` adjusted so that a resumed run keeps the settings that it started with.
 
-    The reward model is pinned to the Hub commit that the run began with. If the run began under an
-    older release of this package, that release's defaults and tokenization are restored too. There
-    is one run per seed. All get the same settings, because they share a reward model and a plot.
+    The reward model is pinned to the Hub commit that the run began with, and the defaults and the
+    tokenization of that time are restored. There is one run per seed. All get the same settings,
+    because they share a reward model and a plot.
     Learning rates that `config` leaves out are chosen here too.
     """
     subfolder = "" if name == "ppo" else name
@@ -104,10 +104,10 @@ def restore_settings(config: C, name: str, seeds: Sequence[int], app: str | None
         began_with = next(filter(None, manifests), {}).get("reward", {})
         reward = pin(restore_commit(_choose_reward_model(config), began_with))
     section = getattr(config, name)
-    if legacy := next(filter(is_legacy, manifests), None):
-        section = restore_section_values(section, legacy, name, say)
-        if app is None:
-            reward = restore_reward_ids(reward, say)
+    oldest = min(manifests, key=lambda each: each.get("scoring_version", math.inf))
+    section = restore_section_values(section, oldest, name, say)
+    if app is None:
+        reward = restore_reward_ids(reward, oldest, say)
     if config.policy != GENERATED:
         begun = (read_manifest(each) for each in folders if name == "ppo" or has_stages(each))
         section = choose_learning_rates(section, name, next(filter(None, begun), {}), say)

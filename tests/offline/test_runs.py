@@ -16,7 +16,7 @@ from cluster.errors import ConfigError
 from cluster.evaluation.result_log import ResultLog
 from cluster.offline import runs
 from cluster.offline.annotation_pool import Annotated
-from cluster.offline.manifest import NAME, claim
+from cluster.offline.manifest import NAME, claim, read_first_version, read_manifest
 from cluster.offline.runs import Checkpoints, open_run
 from cluster.offline.scorers import plan_record
 from cluster.offline.shards import Shards
@@ -133,7 +133,7 @@ def test_an_input_is_identified_by_its_content(tmp_path, tmp_path_factory, monke
         with expect_error(r"data \(its content differs\)"):
             claim(tmp_path, data(other))
     write_lines(tmp_path / NAME, [{"data": first["data"].stamps}])  # as release 0.1 did
-    with expect_error("release 0.1 identified inputs"):
+    with expect_error("its path, size or modification time differs"):
         claim(tmp_path, data("b"))
     claim(tmp_path, first)
 
@@ -178,6 +178,20 @@ def test_raft_keeps_the_manifest_of_another_command(tmp_path):
         StageStore(tmp_path, {}, RaftConfig())
     for seed in (0, 1):  # Before the first stage, its own manifest binds nothing.
         StageStore(tmp_path / "raft", {}, RaftConfig(seed=seed))
+
+
+def test_raft_tells_the_first_releases_runs_from_those_of_another_command(tmp_path):
+    write_lines(tmp_path / NAME, [{"start": "local-1", "pairs": "0" * 16}])
+    with expect_error("another command's run"):
+        StageStore(tmp_path, {}, RaftConfig())
+    write_lines(tmp_path / NAME, [{"policy": ["a", "local-1"], "data": ["0" * 16] * 2}])
+    StageStore(tmp_path, {}, RaftConfig())
+
+
+def test_the_folder_of_an_evaluation_does_not_pass_for_a_run_of_the_first_release(tmp_path):
+    claim(tmp_path, {"suite": "pairs"})
+    assert read_first_version(tmp_path, 7) == 7
+    assert read_manifest(tmp_path)["default_bos"] == "tokenizer"
 
 
 def test_a_backup_of_results_replaces_no_file(tmp_path):

@@ -63,6 +63,7 @@ def shorter_is_better(chats, fields=None, step=None):
             forward_s=0.0,
             model="test",
             revision="1",
+            scoring_version=2,
             numerics="invariant",
         )
         return TooLong("no") if text == "?" else replace(actual, components=parts)
@@ -105,7 +106,7 @@ def test_a_stage_trains_on_the_best_complete_and_scored_responses(train):
     _, stage = train()["raft"]
     means = {"first": -10, "mean": -6, "kept": -2, "rejected": None, "evaluation": -5}
     counts = {"n_kept": 5, "n_unfinished": 5, "n_failed": 5, "n_evaluated": 1}
-    others = {"stage": 1, "loss": ANY, "components": {}, "scoring_version": 1}
+    others = {"stage": 1, "loss": ANY, "components": {}, "scoring_version": 2}
     assert stage == others | means | counts | {"kl": None}  # a server returns no token ids
     samples = sorted((row["responses"], row["rewards"]) for row in read_lines(SAMPLES))
     assert samples == [([], [])] + [(["At length.", "So"], [-10, -2])] * 5
@@ -533,7 +534,7 @@ def test_an_unfinished_stage_is_rescored_after_an_upgrade(
 ):
     def upgraded(chats, step=None):
         return [
-            replace(one, reward=sign * one.reward, scoring_version=2)
+            replace(one, reward=sign * one.reward, scoring_version=3)
             if isinstance(one, Score)
             else one
             for one in shorter_is_better(chats)
@@ -546,11 +547,11 @@ def test_an_unfinished_stage_is_rescored_after_an_upgrade(
     sft = {"batch": 2, "epochs": 1, "lr": 1e-2}
     before, after = train(score=upgraded, trainer=trainer, raft={"sft": sft})["raft"]
 
-    assert before["scoring_version"] == 1
-    assert after["scoring_version"] == 2
+    assert before["scoring_version"] == 2
+    assert after["scoring_version"] == 3
     assert after["kept"] == kept
     output = capsys.readouterr().out
-    assert "up to stage 0 used scoring version 1" in output
+    assert "up to stage 0 used scoring version 2" in output
     assert ("resumes after step 1" in output) == (sign == 1)
 
 

@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import Any
 
 from cluster.config import EngineConfig
+from cluster.data.files.manifest_migration import migrate
 from cluster.engine.checkpoint.head_detection import (
     find_value_head_file,
     is_plain_classifier,
@@ -81,7 +82,7 @@ def read_train_manifest(config: EngineConfig) -> dict[str, Any]:
     """Return the manifest of the `train` run whose result or checkpoint the model is, or {}."""
     names = (_RUN_MANIFEST, f"../../../{_RUN_MANIFEST}")
     manifests = (_read_trainer_file(config, name) for name in names)
-    return next((each for each in manifests if {"start", "pairs"} <= each.keys()), {})
+    return next((migrate(each) for each in manifests if {"start", "pairs"} <= each.keys()), {})
 
 
 def is_saved_by_trainer(config: EngineConfig) -> bool:

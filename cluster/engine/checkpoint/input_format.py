@@ -148,9 +148,8 @@ def _find_train_bos(config: EngineConfig, head: Head | None) -> BosPolicy:
     if head and head.bos != "tokenizer":
         return "template"
     manifest = read_train_manifest(config)
-    # Runs from before there were scoring versions deleted the template's BOS tokens.
-    is_legacy = "scoring_version" not in manifest or manifest.get("legacy")
-    return "strip" if is_legacy and manifest.get("bos") == "tokenizer" else "tokenizer"
+    bos: BosPolicy = manifest["default_bos"] if manifest.get("bos") == "tokenizer" else "tokenizer"
+    return bos
 
 
 def _find_pad_source(trained: EngineConfig) -> PadSource:

@@ -191,8 +191,7 @@ class StageStore:
         self._made_by = made_from.get("reward", {})
         if not has_stages(folder):  # Any settings may follow.
             manifest = read_manifest(folder)
-            # The first release recorded no `stages`, and no `version` either.
-            if "version" in manifest and "stages" not in manifest:
+            if manifest and "stages" not in manifest:
                 raise ConfigError(f"{folder} holds another command's run; choose another `out`")
             (folder / MANIFEST).unlink(missing_ok=True)
         unused = set(_list_unused_keys(folder)) - ({"sampling.n"} if evaluates_groups else set())

@@ -22,14 +22,13 @@ from typing import Any
 import ray
 
 from cluster.config import ClusterConfig
-from cluster.data.failure_kinds import Failure, classify
 from cluster.data.files.groups import Prompt, digest
 from cluster.data.files.jsonl import atomic_folder
 from cluster.data.transforms import apply_by_group
 from cluster.engine.checkpoint import fetch
-from cluster.errors import ConfigError, RewardError
+from cluster.errors import ConfigError, RewardError, get_kind
 from cluster.offline.identity import IdentityCheck
-from cluster.offline.manifest import claim, finish, finished, read_manifest
+from cluster.offline.manifest import claim, finish, finished, read_first_version, read_manifest
 from cluster.offline.plots import save_figure
 from cluster.offline.runs import Checkpoints, StepLog, find_unused_path, open_run
 from cluster.offline.scorers import (
@@ -44,7 +43,7 @@ from cluster.offline.scorers import (
     to_log,
 )
 from cluster.offline.service_watch import ServiceWatch
-from cluster.offline.upgrades import build_version_record, list_reread_keys, report_version_change
+from cluster.offline.upgrades import list_reread_keys, report_version_change
 from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import PpoConfig, PpoRun
 from cluster.rlhf.disk_space import estimate_ppo_bytes, warn_about_disk
@@ -68,7 +67,7 @@ from cluster.serving.client.connect import connect
 from cluster.serving.client.ray_client import RewardService
 from cluster.serving.deployment.local_cluster import local_service
 from cluster.serving.runtime.ray_session import join_service
-from cluster.types import Conversation, Score, Stored, restore_state
+from cluster.types import Conversation, Score, Stored
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -170,7 +169,7 @@ OnStep = Callable[[StepRow], object]
 Say = Callable[[str], object]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, init=False)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PpoReport(PolicyReport):
     """The result of a PPO run.
 
@@ -181,29 +180,6 @@ class PpoReport(PolicyReport):
 
     futures: bool
     waiting_share: float
-
-    # The first release took these arguments by position, and pickled them in this order.
-    def __init__(
-        self,
-        folder: Path,
-        futures: bool,
-        waiting_share: float,
-        n_broken: int,
-        broken: tuple[str, ...],
-        *,
-        policy: Path | None = None,
-        was_finished: bool = False,
-    ) -> None:
-        policy = policy or Path(folder, "policy")
-        PolicyReport.__init__(self, folder, policy, n_broken, broken, was_finished)
-        object.__setattr__(self, "futures", futures)
-        object.__setattr__(self, "waiting_share", waiting_share)
-
-    def __setstate__(self, state: list[Any]) -> None:
-        if len(state) == 5:
-            PpoReport.__init__(self, *state)
-        else:
-            restore_state(self, state)
 
 
 CHANGEABLE_ON_RESUME = (
@@ -294,7 +270,7 @@ def run_ppo(
             **(service_settings or {}),
             **(identity.describe_service() if service_settings else {}),
         }
-        made_from |= build_version_record(run.folder, version)
+        made_from["scoring_version"] = read_first_version(run.folder, version)
         reread = list_reread_keys(run.folder, "prompts_digest", digest(prompts), prompts, say)
         checkpoints = Checkpoints(run.folder / "checkpoints", ppo.keep_checkpoints)
         unused = _list_unused_keys(config, made_from, checkpoints)
@@ -430,7 +406,7 @@ class _Loop:
 
 
 def _lacks_answer(result: Score | RewardError) -> bool:
-    return classify(result) is Failure.UNFINISHED_REASONING
+    return get_kind(result) == "unfinished_reasoning"
 
 
 def _list_rewards(results: Sequence[Score | RewardError]) -> list[tuple[int, float]]:

@@ -36,17 +36,19 @@ from cluster.offline.manifest import (
     claim,
     finish,
     finished,
+    read_first_version,
     read_manifest,
 )
 from cluster.offline.run_folder import CHECKPOINTS, check_run_folder, list_checkpoints
 from cluster.offline.runs import Checkpoints, Run, open_run
-from cluster.offline.upgrades import build_version_record, is_legacy, restore_commit
+from cluster.offline.upgrades import restore_commit
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.disk_space import estimate_training_bytes, warn_about_disk
 from cluster.rlhf.sanity import warn_about_training
 from cluster.rlhf.training.dataset import PreferenceData, check_pairs, open_data, store_data
 from cluster.rlhf.training.export import save_model
 from cluster.rlhf.training.model import (
+    ResumedModel,
     StartingModel,
     build_checkpoint_config,
     load_starting_model,
@@ -126,18 +128,17 @@ def train_reward_model(
         manifest = read_manifest(run.folder)
         checkpoints = run.folder / CHECKPOINTS
         has_progress = bool(Checkpoints(checkpoints, None).newest() or finished(run.folder))
-        legacy = is_legacy(manifest) and has_progress
         began_with = {"model": manifest.get("model"), "revision": manifest.get("start")}
         checkpoint = pin(restore_commit(build_checkpoint_config(config), began_with))
         requested = config
         config = replace(config, revision=checkpoint.revision)
-        input_format = _find_resumed_format(config, run.folder) if has_progress else None
-        start = load_starting_model(config, _resumes_linear_head(checkpoints), legacy, input_format)
+        resumed = _describe_resumed_model(config, manifest) if has_progress else None
+        start = load_starting_model(config, resumed)
         check_sharded_layers(accelerator, start.model)
         data = _prepare_data(config, start, run, accelerator.wait_for_everyone, say, strict)
         if main:
             _claim(requested, compute_revision(checkpoint), data.digest, has_progress, say)
-        if legacy and start.bos == "strip":
+        if resumed and resumed.default_bos == start.bos == "strip":
             say(
                 "This run began in a release that deleted the chat template's BOS tokens. It keeps "
                 "those token ids, and its models are served with them. For a model that matches "
@@ -201,18 +202,18 @@ def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, 
     """
     folder = Path(config.out)
     manifest = read_manifest(folder)
-    versions = build_version_record(folder, SCORING_VERSION)
+    version = read_first_version(folder, SCORING_VERSION)
     free = [
         *CHANGEABLE_ON_RESUME,
-        *versions,
+        "scoring_version",
         *(["model"] if start_id.startswith(LOCAL_REVISION_PREFIX) else []),
     ]
     has_model = any(folder.glob("*.safetensors"))
     if "pairs" in manifest and not has_progress and not has_model:  # Nothing has been trained.
         free += ["start", "pairs", *(field.name for field in fields(config))]
-    if versions["scoring_version"] != SCORING_VERSION:
+    if version != SCORING_VERSION:
         if not has_progress:
-            versions = {"scoring_version": SCORING_VERSION, "legacy": False}
+            version = SCORING_VERSION
             free.append("pairs")
         elif manifest["pairs"] != digest and _has_same_files(config, manifest):
             say(
@@ -222,7 +223,8 @@ def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, 
                 "folder (`out`)."
             )
             free.append("pairs")
-    claim(folder, {"start": start_id, "pairs": digest, **versions}, settings=config, free=free)
+    made_from = {"start": start_id, "pairs": digest, "scoring_version": version}
+    claim(folder, made_from, settings=config, free=free)
 
 
 def _has_same_files(config: TrainConfig, manifest: Mapping[str, Any]) -> bool:
@@ -341,28 +343,17 @@ def _prepare_data(
     return data
 
 
-def _resumes_linear_head(checkpoints: Path) -> bool:
-    """Return whether the newest checkpoint has a plain linear `score` head.
-
-    Earlier releases replaced every custom head with a linear one, which a resumed run must keep.
-    """
-    stored = Checkpoints(checkpoints, None)
-    if not (step := stored.newest()):
-        return False
-    saved = stored.path(step) / "model"
-    return not saved.is_dir() or resolve_custom_head(EngineConfig(model=str(saved))) is None
-
-
-def _find_resumed_format(config: TrainConfig, folder: Path) -> InputFormat:
-    """Return the input format of the newest model that the run in `folder` has saved.
-
-    An earlier release may have begun the run without the format of its starting model.
-    """
-    if is_legacy(read_manifest(folder)):
-        return InputFormat(config.bos)
-    stored = Checkpoints(folder / CHECKPOINTS, None)
-    saved = stored.path(step) / "model" if (step := stored.newest()) else folder
-    return resolve_input_format(EngineConfig(model=str(saved.absolute()), bos=config.bos))
+def _describe_resumed_model(config: TrainConfig, manifest: Mapping[str, Any]) -> ResumedModel:
+    """Return the head and the token ids of the newest model that the run has saved."""
+    checkpoints = Checkpoints(Path(config.out, CHECKPOINTS), None)
+    step = checkpoints.newest()
+    saved = checkpoints.path(step) / "model" if step else Path(config.out)
+    model = EngineConfig(model=str(saved.absolute()))
+    has_linear_head = bool(step) and (not saved.is_dir() or resolve_custom_head(model) is None)
+    if manifest.get("default_bos") == "strip":  # Its models record no format.
+        return ResumedModel(has_linear_head, InputFormat(config.bos), "strip")
+    input_format = resolve_input_format(replace(model, bos=config.bos))
+    return ResumedModel(has_linear_head, input_format, "tokenizer")
 
 
 def _is_due(step: int, every: int | None) -> bool:
