@@ -76,7 +76,7 @@ class ScorerIdentity:
         return replace(self, components={**self.components, **found}) if found else self
 
     def to_manifest(self) -> dict[str, str]:
-        """Return the model's name, revision and numerics mode, as runs have always stored them."""
+        """Return the model's name, revision and numerics mode, for a run's manifest."""
         return {"model": self.model, "revision": self.revision, "numerics": self.numerics}
 
     def describe_service(self) -> dict[str, Any]:
@@ -86,7 +86,7 @@ class ScorerIdentity:
         are stored under the scoring version, because a new version may change the token ids.
         """
         record: dict[str, Any] = {}
-        if self.encoder or self.head_settings:  # Scores of releases before 0.3.0 have neither.
+        if self.encoder or self.head_settings:  # A service without a model has neither.
             settings = {"tokenization": self.encoder, "head": self.head_settings}
             record[f"service_v{self.scoring_version}"] = settings
         if self.components:

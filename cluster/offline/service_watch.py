@@ -2,18 +2,18 @@
 
 A score reports its own origin (see `identity`), but not the formula of a composite reward, so a run
 requests that from the service, with the digests of its functions' code. It also requests the
-tokenization and the reward head, which the scores of releases before 0.3.0 lack.
+tokenization and the reward head, which the scores of rules and judges do not show.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady, Unauthorized
+from cluster.errors import ConfigError, DeadlineExceeded, NotReady
 from cluster.serving.client.http.response import MissingRoute
 from cluster.serving.client.http.route_table import STARTUP_GRACE_S, UnknownPrefix
 from cluster.serving.reward_state import request_reward_state
@@ -21,14 +21,12 @@ from cluster.serving.runtime.job_entry import JobEnded
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
-    from cluster.serving.client.contract import Client
+    from cluster.serving.client.http.client import HttpClient
+    from cluster.serving.client.ray_client import RewardService
     from cluster.types import ModelInfo
 
 T = TypeVar("T")
 RETRY_INTERVAL_S = 1.0
-_UNSUPPORTED = (InvalidInput, MissingRoute, Unauthorized)
-"""Errors which mean that a service cannot report a setting, because it runs an older release or a
-proxy refuses the request. That setting is then not checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,15 +35,15 @@ class ServiceSettings:
 
     Attributes:
         plan: The formula that combines several rewards into one, or None if the service has no such
-            formula or it is unknown.
-        is_plan_known: False if the service cannot report `plan`, or the run does not use it.
-        model: The served model, or None if the service cannot report it.
-        code: The digest of each function's files by its reward's name, if the service reports it.
+            formula or the run does not use it.
+        is_plan_known: False if the run's adapter bypasses the formula.
+        model: The served model.
+        code: The digest of each function's files, by its reward's name.
     """
 
     plan: RewardPlan | None
     is_plan_known: bool
-    model: ModelInfo | None
+    model: ModelInfo
     code: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def to_manifest(self) -> dict[str, Any]:
@@ -56,8 +54,6 @@ class ServiceSettings:
         with the same N are compared.
         """
         record: dict[str, Any] = {"function_code": dict(self.code)} if self.code else {}
-        if self.model is None:
-            return record
         settings = {"tokenization": self.model.encoder, "head": self.model.head_settings}
         return record | {f"service_v{self.model.scoring_version}": settings}
 
@@ -80,7 +76,7 @@ class ServiceWatch:
 
     def __init__(
         self,
-        client: Client,
+        client: HttpClient | RewardService,
         name: str,
         timeout_s: float,
         uses_plan: bool = True,
@@ -102,24 +98,18 @@ class ServiceWatch:
 
     def fetch_function_inputs(self) -> Mapping[str, list[str]]:
         """Return which of a trainer's values each function needs, by its component's `source`."""
-        if ask := getattr(self._client, "function_inputs", None):
-            with suppress(*_UNSUPPORTED):
-                return dict(self._request(lambda: ask(self._timeout_s), retry_404=False))
-        return {}
+        ask = partial(self._client.function_inputs, self._timeout_s)
+        return self._request(ask, retry_404=False)
 
     def _find_change(self) -> str | None:
-        """Return the name of a service setting that differs from its recorded value, or None.
-
-        Settings that were not recorded are not checked.
-        """
+        """Return the name of a service setting that differs from its recorded value, or None."""
         if self.settings.is_plan_known and self._request(self._fetch_plan) != self.settings.plan:
             return "reward configuration"
         code = self._request(self._fetch_code) if self.settings.code else {}
         for name, digest in self.settings.code.items():
             if code.get(name) != digest:
                 return f"code of the reward {name!r}"
-        if (expected := self.settings.model) is None:
-            return None
+        expected = self.settings.model
         model = self._request(self._client.model)
         if model.encoder != expected.encoder:
             return "tokenization (tokenizer, chat template or length limit)"
@@ -128,20 +118,11 @@ class ServiceWatch:
         return None
 
     def _fetch_settings(self, uses_plan: bool) -> ServiceSettings:
-        plan = None
-        is_plan_known = False
-        model = None
-        if uses_plan:
-            with suppress(*_UNSUPPORTED):
-                plan = self._request(self._fetch_plan, retry_404=False)
-                is_plan_known = True
-        with suppress(*_UNSUPPORTED):
-            model = self._request(self._client.model, retry_404=False)
-        code: Mapping[str, str] = {}
-        if plan and any(reward.call for reward in plan.rewards.values()):
-            with suppress(*_UNSUPPORTED):
-                code = self._request(self._fetch_code, retry_404=False)
-        return ServiceSettings(plan, is_plan_known, model, code)
+        plan = self._request(self._fetch_plan, retry_404=False) if uses_plan else None
+        model = self._request(self._client.model, retry_404=False)
+        has_functions = plan and any(reward.call for reward in plan.rewards.values())
+        code = self._request(self._fetch_code, retry_404=False) if has_functions else {}
+        return ServiceSettings(plan, uses_plan, model, code)
 
     def _fetch_code(self) -> Mapping[str, str]:
         return request_reward_state(self._client, self._timeout_s).code
@@ -153,8 +134,8 @@ class ServiceWatch:
         """Return the result of `call`, retrying until the timeout if the service is unavailable.
 
         Serve answers 404 during a redeployment, so a 404 is retried too. Pass `retry_404=False`
-        if the service may lack the endpoint; its own 404 then raises MissingRoute at once, and a
-        route prefix that Serve does not know is retried only briefly.
+        for a route that has never answered, which a gateway may block. Its 404 is then raised at
+        once, and a route prefix that Serve does not know is retried only briefly.
         """
         start = time.monotonic()
         while True:
@@ -162,7 +143,7 @@ class ServiceWatch:
                 return call()
             except (NotReady, DeadlineExceeded) as error:
                 if isinstance(error.__cause__, MissingRoute) and not retry_404:
-                    raise error.__cause__ from None
+                    raise
                 timeout_s = self._timeout_s
                 if isinstance(error.__cause__, UnknownPrefix) and not retry_404:
                     timeout_s = min(timeout_s, STARTUP_GRACE_S)

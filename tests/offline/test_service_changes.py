@@ -18,9 +18,10 @@ from cluster.config import ClusterConfig, EngineConfig, HttpConfig
 from cluster.config.loader import parse_config
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.errors import ConfigError, InvalidInput, NotReady
+from cluster.errors import ConfigError, InvalidInput, NotReady, Unauthorized
 from cluster.evaluation.models import application, service
 from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan
+from cluster.serving.client.locate import Service
 from cluster.serving.http.app import build_http_app
 from cluster.serving.model_free import NO_MODEL_INFO
 from cluster.types import Component
@@ -156,18 +157,14 @@ def test_a_brief_outage_between_calls_does_not_abort_scoring(scorer, url, source
     assert scorer.n_outages == 0
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("status", [404, 403], ids=["older service", "route blocked"])
-def test_an_evaluation_resumes_once_the_service_reports_its_plan(
-    scorer, url, source, tmp_path, status
+@pytest.mark.parametrize(("status", "error"), [(404, NotReady), (403, Unauthorized)])
+def test_a_run_does_not_start_if_a_gateway_hides_the_plan(
+    scorer, url, source, tmp_path, status, error
 ):
-    scorer.plan = CHANGES["reward"]["plan"]
     scorer.plan_statuses = repeat(status)
-    run = partial(evaluate, "pairs", source, [service(url)], out=tmp_path / "out", resamples=10)
-    with pytest.raises(KeyboardInterrupt):
-        run(on_window=Mock(side_effect=[None, KeyboardInterrupt]))
-    del scorer.plan_statuses
-    assert len(run().models[0].judged) == len(PAIRS)
+    with pytest.raises(error, match="/v1/reward_plan"):
+        score_file(source, tmp_path / "out.jsonl", url=url)
+    assert not (tmp_path / "out.jsonl").exists()
 
 
 def test_a_route_that_is_briefly_missing_is_not_a_change_of_the_plan(scorer, url, source, tmp_path):
@@ -199,7 +196,8 @@ def test_an_evaluation_does_not_store_a_judges_credentials(url, source, tmp_path
     config = parse_config(ClusterConfig, {"rewards": {"style": {"judge": judge}}})
     client = HttpClient(url)
     client.reward_plan = lambda _: RewardPlan.from_config(config)  # Ray clients see the whole plan.
-    monkeypatch.setattr("cluster.serving.client.locate.find_service", Mock(return_value=None))
+    on_ray = Mock(return_value=Service("reward", url=None, key=None))
+    monkeypatch.setattr("cluster.serving.client.command_search.find_for_command", on_ray)
     monkeypatch.setattr("cluster.serving.runtime.ray_session.join_service", Mock())
     monkeypatch.setattr("cluster.serving.client.ray_client.RewardService", lambda *_, **__: client)
     evaluate("pairs", source, [application("reward")], out=tmp_path / "out", resamples=10)
@@ -230,7 +228,7 @@ def test_a_service_whose_model_is_a_judge_scores_only_with_a_composite_reward(
     async def without_a_reward_of_its_own(conversations, options):
         if scorer.plan and options.rewards is None:
             return await score(conversations, options)
-        return [ConfigError(JUDGE_AS_REWARD_MESSAGE)] * len(conversations)
+        return [ConfigError(JUDGE_AS_REWARD_MESSAGE, kind="judge_as_reward")] * len(conversations)
 
     scorer.score = without_a_reward_of_its_own
     with pytest.raises(ConfigError, match="no reward of its own"):
