@@ -1,8 +1,8 @@
 """Records which settings were left out, where the service then adapts them to the load.
 
 A config holds plain values, so the record is no part of its fields, `repr`, equality or JSON. It
-survives pickling and copying. Where it is lost, as in `dataclasses.replace` or a pickle of an
-earlier release, every setting counts as given, and so remains a fixed limit.
+survives pickling and copying. Where it is lost, as in `dataclasses.replace`, every setting counts
+as given, and so remains a fixed limit.
 """
 
 from __future__ import annotations
@@ -54,7 +54,6 @@ class TracksOmitted(Stored):
         reduced: Any = super().__reduce_ex__(protocol)
         create, arguments, state, *_ = reduced
         *values, names = state
-        # Earlier releases read only the field names from the last entry.
         return create, arguments, [*values, names | {_OMITTED_KEY: _get_omitted(self)}]
 
     def _restore(self, state: Any) -> None:
