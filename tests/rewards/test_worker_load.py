@@ -15,13 +15,13 @@ from cluster import ClusterConfig
 from cluster.config import JudgeConfig, RewardConfig
 from cluster.config.given import is_given
 from cluster.config.loader import config_fields, parse_config
-from cluster.data.failure_kinds import RAISED
 from cluster.data.failures import component_error
 from cluster.rewards import backlog
 from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.workers import growing
 from cluster.rewards.workers.machine import Machine, WorkerBudget, may_grow
+from cluster.rewards.workers.main import RAISED
 from cluster.serving.jobs import reward_warnings
 from cluster.serving.reward_state import RewardState
 
