@@ -1,6 +1,7 @@
 """Hooks, clients and commands without a URL take the same service, and only the user's own."""
 
 import asyncio
+import os
 import socket
 from contextlib import ExitStack, suppress
 
@@ -160,6 +161,16 @@ def test_a_client_waits_for_the_users_service(open_retrying, default_port, app, 
     with ExitStack() as stack:
         score = open_retrying(lambda: stack.enter_context(listening(app, default_port)))
         assert rewards_of(score(CHAT)) == expected
+
+
+def test_a_connection_without_a_known_listener_is_retried(
+    open_retrying, url, expected, monkeypatch
+):
+    owners = set()
+    monkeypatch.setattr(local_search, "DEFAULT_URL", url)
+    monkeypatch.setattr("cluster.serving.client.own_url.find_listener_owners", lambda *_: owners)
+    assert rewards_of(open_retrying(lambda: owners.add(os.geteuid()))(CHAT)) == expected
+    assert owners == {os.geteuid()}
 
 
 def test_a_named_url_is_used_whoever_owns_it(open_caller, url, expected, monkeypatch):

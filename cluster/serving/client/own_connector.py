@@ -7,6 +7,7 @@ from typing import Any
 import aiohttp
 from aiohttp.connector import Connection
 
+from cluster.errors import ConfigError
 from cluster.serving.client.own_url import OwnUrl
 
 
@@ -26,7 +27,10 @@ class _OwnConnector(aiohttp.TCPConnector):
         connection = await super().connect(*args, **kwargs)
         try:
             self._own_url.check_owner()
-        except Exception:
+        except ConnectionError as error:
+            connection.close()
+            raise aiohttp.ClientConnectionError(str(error)) from None
+        except ConfigError:
             connection.close()
             raise
         return connection
