@@ -66,7 +66,7 @@ class ComponentFetcher:
                     names = question.names  # Samples share this object, so it is pickled once.
                 conversation = _to_plain(question.conversation, plan.shows_images(names))
                 fields = question.fields
-                if plan.has_calls:
+                if plan.takes_trainer_values:
                     fields = _add_text(question, options)
                 subset[i] = Question(conversation, fields, names)
             if subset:
