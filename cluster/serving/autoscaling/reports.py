@@ -30,7 +30,7 @@ BURST_FIELDS = [
     "pending_tokens",
     "work_s",
     "waited_s",
-    "kept_up_s",  # `streamed_s`, under the key that batchers of every release use
+    "streamed_s",
 ]
 """A job's latest burst is reported under the keys `burst/FIELD/JOB`."""
 REPEAT_BURST_S = 120.0

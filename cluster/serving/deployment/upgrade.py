@@ -167,7 +167,7 @@ def _probe(actors: Iterable[tuple[str, Any]]) -> list[Process]:
 
 
 def _group_by_version(pairs: Iterable[tuple[str, str]]) -> str:
-    """Format (version, place) pairs, as in `0.4.0 (gpu-1, gpu-2) and 0.5.0 (head)`."""
+    """Format (version, place) pairs, as in `1.0 (gpu-1, gpu-2) and 1.1 (head)`."""
     places = defaultdict(list)
     for version, place in sorted(set(pairs)):
         places[version].append(place)

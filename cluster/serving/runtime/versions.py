@@ -95,7 +95,7 @@ def check_protobuf() -> None:
 
 
 def find_oldest(releases: Iterable[str], default: str) -> str:
-    """Return the lowest version by its numbers. As text, 0.10.0 would come before 0.9.0."""
+    """Return the lowest version by its numbers. As text, 1.10 would come before 1.9."""
     return min(releases, key=_parse_numbers, default=default)
 
 

@@ -650,7 +650,7 @@ async def test_the_load_report_has_each_jobs_burst_and_the_time_that_it_queued()
     )
     await sleep(5)
     stats = await service.batcher.record_autoscaling_stats()
-    names = "age_s", "duration_s", "waited_s", "kept_up_s", "tokens", "pending_tokens"
+    names = "age_s", "duration_s", "waited_s", "streamed_s", "tokens", "pending_tokens"
     assert [stats[f"burst/{name}/ppo"] for name in names] == pytest.approx([25, 20, 10, 0, 32, 0])
 
 

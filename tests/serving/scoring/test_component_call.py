@@ -53,6 +53,7 @@ class Backends:
         return dict.fromkeys(REWARDS, (0.0, True))
 
     async def compute(self, questions, *arguments):
+        *_, emit, _calls = arguments
         await asyncio.sleep(self.takes_s)
         for name in REWARDS:
             results = {}
@@ -61,7 +62,7 @@ class Backends:
                     self.runs[name, sample] += 1
                     error = self.fails(name, sample, self.runs[name, sample])
                     results[i] = make_failed_component("", error) if error else Component(1, "")
-            arguments[-1](name, results)
+            emit(name, results)
 
     async def score(self, samples, names=("tests",), patience_s=600, **options):
         rows = {}
