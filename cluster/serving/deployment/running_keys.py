@@ -49,7 +49,7 @@ def _wait_for_digests(app: str, asked: Mapping[str, Any]) -> list[dict[str, Any]
     end = time.monotonic() + SETTLE_TIMEOUT_S
     while True:
         running = [each for each in call_replicas(app, INGRESS, "key_digests") if each]
-        if not running:  # An Ingress of 0.6.0 or earlier lacks the method.
+        if not running:  # An Ingress that is busy with a step may not respond in time.
             running = [fetch_target_digests(app)]
         wrong = [each for each in running if not asked.items() <= each.items()]
         if not wrong:
