@@ -86,6 +86,7 @@ def simulate_gpus(
     """Change a shipped Serve config to use simulated GPUs, and a free port on loopback."""
     config["http_options"] |= {"host": "127.0.0.1", "port": free_port()}
     app = config["applications"][0]
+    app["args"]["http"] = {"open_to_network": True}  # The manifest's proxies would need keys.
     del app["args"]["engine"]["gpu_memory_utilization"]
     app["args"]["replica"] = {"backend": "sleep", "fake_gpu": dict(fake_gpu), "gpus_may_join": True}
     replica = app["deployments"][0]

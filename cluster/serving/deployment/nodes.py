@@ -19,6 +19,7 @@ from cluster.serving.config_checks import shares_all_gpus
 from cluster.serving.deployment.environment import SERVICE_MODULES
 from cluster.serving.deployment.paths import compare_paths, list_paths, make_path_reader
 from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.http.keyless import must_identify_callers
 from cluster.serving.names import REPLICA, REWARDS
 from cluster.serving.replica.gpu_nodes import GpuNodes
 from cluster.serving.replica.shared_gpus import SharedGpus
@@ -42,20 +43,25 @@ def check_nodes(schema: ServeDeploySchema, timeout_s: float, folder: str = "") -
         folder: The service's working directory, or "" for Ray's.
     """
     deadline = time.monotonic() + timeout_s
+    has_proxy = schema.proxy_location != "Disabled"
     for app, config in iter_reward_apps(schema):
-        problems = list(_find_problems(app, config, folder, deadline))
+        problems = list(_find_problems(app, config, has_proxy, folder, deadline))
         if problems:
             remedy = "Each node needs the service's environment and files at the same paths."
             raise ConfigError("\n  ".join(["the service cannot start:", *problems, remedy]))
 
 
 def _find_problems(
-    app: ServeApplicationSchema, config: ClusterConfig, folder: str, deadline: float
+    app: ServeApplicationSchema,
+    config: ClusterConfig,
+    has_proxy: bool,
+    folder: str,
+    deadline: float,
 ) -> Iterator[str]:
     nodes = {node["NodeID"]: node for node in list_nodes()}
     paths = {
         node: [file for each in needed for file in _list_files(each, folder)]
-        for node, needed in _assign_paths(app, config, list(nodes.values())).items()
+        for node, needed in _assign_paths(app, config, has_proxy, list(nodes.values())).items()
     }
     here = make_path_reader(list({p for each in paths.values() for p in each}), os.getcwd())()
     command = shlex.split(app.runtime_env.get("py_executable") or "")
@@ -91,7 +97,7 @@ def _list_files(path: str, folder: str) -> list[str]:
 
 
 def _assign_paths(
-    app: ServeApplicationSchema, config: ClusterConfig, nodes: list[Node]
+    app: ServeApplicationSchema, config: ClusterConfig, has_proxy: bool, nodes: list[Node]
 ) -> dict[str, list[str]]:
     """Return the paths that each node of the application needs, by the node's id."""
     paths = list_paths(app, config)
@@ -101,6 +107,8 @@ def _assign_paths(
     assigned: dict[str, list[str]] = {node["NodeID"]: [] for node in heads}
     assigned |= {node["NodeID"]: paths[REPLICA] for node in replicas}
     # The Ingress and the client actors read the model's tokenizer.
+    if has_proxy and must_identify_callers(config.http, app.model_dump(exclude_unset=True)):
+        assigned |= {node["NodeID"]: paths[REPLICA] for node in heads}
     return assigned | {n["NodeID"]: [*paths[REPLICA], *paths[REWARDS]] for n in labelled or heads}
 
 

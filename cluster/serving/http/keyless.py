@@ -23,6 +23,17 @@ from cluster.serving.runtime.ray_private import get_proxy_location, list_app_det
 from cluster.serving.runtime.serve_switches import HAPROXY
 
 
+def must_identify_callers(config: HttpConfig, app: Mapping[str, Any]) -> bool:
+    """Return whether `app`, an entry of a Serve config, has a route for its own user only."""
+    blocks = {block["name"]: block for block in app.get("deployments", ())}
+    try:
+        keys = KeyRing.from_user_config(blocks.get(INGRESS, {}).get("user_config") or {}, config)
+    except ConfigError:  # The Ingress reads them on its own node.
+        return False
+    has_route = app.get("route_prefix", "/") is not None
+    return has_route and not keys and not config.open_to_network
+
+
 def place_keyless_ingress(config: HttpConfig, submitted: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that keep an Ingress without keys beside its proxy, or none for another.
 
@@ -33,13 +44,7 @@ def place_keyless_ingress(config: HttpConfig, submitted: Mapping[str, Any]) -> d
     Raises:
         ConfigError: The application has no keys, and could not identify its callers.
     """
-    blocks = {block["name"]: block for block in submitted.get("deployments", ())}
-    try:
-        keys = KeyRing.from_user_config(blocks.get(INGRESS, {}).get("user_config") or {}, config)
-    except ConfigError:  # The Ingress reads them on its own node.
-        return {}
-    has_route = submitted.get("route_prefix", "/") is not None
-    if keys or config.open_to_network or not has_route:
+    if not must_identify_callers(config, submitted):
         return {}
     if submitted and get_proxy_location() == "Disabled":
         return {}

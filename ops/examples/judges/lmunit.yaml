@@ -1,6 +1,7 @@
 # LMUnit grades a response by a question, which is the row's field `unit_test`.
 #   reward-cluster serve ops/examples/judges/lmunit.yaml
 
+proxy_location: HeadOnly
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 applications:
   - name: reward

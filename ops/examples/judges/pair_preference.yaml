@@ -2,6 +2,7 @@
 # with a baseline from the row instead, replace `compare` with `against: FIELD`.
 #   reward-cluster serve ops/examples/judges/pair_preference.yaml
 
+proxy_location: HeadOnly
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 applications:
   - name: reward

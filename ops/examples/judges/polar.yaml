@@ -1,6 +1,7 @@
 # POLAR scores how close a response is to the row's field `reference`.
 #   reward-cluster serve ops/examples/judges/polar.yaml
 
+proxy_location: HeadOnly
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 applications:
   - name: reward

@@ -2,6 +2,7 @@
 # `rubrics`, and each call sends whole groups.
 #   reward-cluster serve ops/examples/judges/rubric.yaml
 
+proxy_location: HeadOnly
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 logging_config: {enable_access_log: false}
 applications:
