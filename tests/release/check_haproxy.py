@@ -230,17 +230,20 @@ def test_a_cluster_with_both_switches_takes_a_job_and_then_a_service(lone_env, t
         with socket.create_server(("127.0.0.1", 8500), reuse_port=True):  # another Serve's proxy
             assert "HAProxy needs port 8500" in run(serve, env).stderr
 
-        done = run(serve, env)
+        refused = run(serve, env)
+        assert "Ray's HAProxy hides who calls" in refused.stderr
+        assert "opens port 9101" in refused.stdout + refused.stderr
+
+        done = run(serve, env | {"REWARD_CLUSTER_KEYS": KEY})
         assert done.returncode == 0, done.stderr
-        assert "opens port 9101" in done.stdout + done.stderr
         chats = make_chats(2)
-        scores = HttpClient(f"http://127.0.0.1:{http_port}").score(chats)
+        scores = HttpClient(f"http://127.0.0.1:{http_port}", KEY).score(chats)
         assert rewards_of(scores) == approximate_rewards(chats)
 
 
 def test_a_killed_service_leaves_no_haproxy(lone_env, tmp_path):
     port = free_port()
-    env = lone_env | SWITCH | {"FORK_SERVERS": ""}
+    env = lone_env | SWITCH | {"FORK_SERVERS": "", "REWARD_CLUSTER_KEYS": KEY}
     with started(["serve", "tiny", f"--port={port}"], env, tmp_path / "log") as service:
         children = psutil.Process(service.pid).children(recursive=True)
         manager = next(each for each in children if each.name() == "haproxy").parent()

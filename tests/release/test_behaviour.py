@@ -25,7 +25,8 @@ from support.releases import COMMITS
 from cluster import __version__
 from cluster.types import SCORING_VERSION
 
-VERSIONS = [version for version in {**COMMITS, __version__: "HEAD"} if version != "0.1.0"]
+UNRECORDED = re.compile(r"0\.1\.0|.*\.dev\d+")
+VERSIONS = [each for each in {**COMMITS, __version__: "HEAD"} if not UNRECORDED.fullmatch(each)]
 """The releases whose results are recorded, including one that is about to be published."""
 RELEASED_SCORING_VERSION = 9
 """The highest scoring version of the latest release."""
