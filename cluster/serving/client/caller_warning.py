@@ -16,7 +16,7 @@ T = TypeVar("T")
 class ResultsWithWarning(list[T]):
     """A list that is unpickled as a plain list, and issues a `UserWarning` at that moment.
 
-    The pickle needs only the standard library for this, so it works for callers of every release.
+    The pickle needs only the standard library for this, so a caller may lack this package.
     """
 
     def __init__(self, results: Iterable[T], warning: str) -> None:

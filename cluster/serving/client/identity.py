@@ -1,7 +1,7 @@
 """What a client says about itself for the statistics: its job's name, its attempt, sample ids.
 
-Circuit breakers also tell jobs apart by it. It travels where older services ignore it: in HTTP
-headers, and beside the arguments of a request to the client actor.
+Circuit breakers also tell jobs apart by it. It travels in HTTP headers, and in the argument
+`caller` of the client actor.
 """
 
 from __future__ import annotations
