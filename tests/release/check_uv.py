@@ -137,7 +137,8 @@ def test_futures_and_posts_equal_transformers_with_both_switches(subfolder, env,
     pairs = [(f"What is {n} + 7?", f"It is {n + 7 + n % 3}.") for n in range(2 * N_SAMPLES)]
     (subfolder / "pairs.json").write_text(json.dumps([pairs[:N_SAMPLES], pairs[N_SAMPLES:]]))
     (subfolder / "train.py").write_text(STEP)
-    serve = read_line("serve tiny").replace("tiny", f"{name} --dtype float32 --http.open-to-network")
+    arguments = f"{name} --dtype float32 --http.open-to-network"
+    serve = read_line("serve tiny").replace("tiny", arguments)
     commands = f"{read_line('RAY_ENABLE_UV')}\nuv run reward-cluster status --once"
     switches = {THROUGHPUT: "1", HAPROXY: "1", "RAY_SERVE_HAPROXY_LOG_TARGET": "stderr"}
 
