@@ -8,6 +8,8 @@ from weakref import WeakValueDictionary
 
 APP = "reward"
 """Default name of the Serve application."""
+DEFAULT_URL = "http://127.0.0.1:8000"
+"""The default address of `reward-cluster serve`."""
 URL_VARIABLE = "REWARD_CLUSTER_URL"
 APP_VARIABLE = "REWARD_CLUSTER_APP"
 KEY_VARIABLE = "REWARD_API_KEY"

@@ -8,12 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.request import getproxies, proxy_bypass
 
-from cluster.errors import ConfigError, NotReady
+from cluster.errors import ConfigError
 from cluster.proxies import is_this_machine
-from cluster.serving.client.local_search import choose_local_url, describe_absence, find_local_url
-from cluster.serving.client.locate import Caller, find_service
 from cluster.serving.client.own_url import OwnUrl
-from cluster.serving.runtime.job_entry import JobEntry
 
 if TYPE_CHECKING:
     import httpx
@@ -31,12 +28,6 @@ else:
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 """The default port of each supported scheme."""
-
-
-class DefaultUrl(str):
-    """A URL that the caller has not chosen, so the service is searched for."""
-
-    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +53,7 @@ class Address:
 
         Raises:
             ConfigError: The URL, the key or the proxy is invalid.
-            NotReady: There is no service for a `DefaultUrl`.
         """
-        if isinstance(text, DefaultUrl):
-            text, key = _find_default(key)
         url = _parse_url(text)
         if isinstance(text, OwnUrl):
             return cls(OwnUrl(text.rstrip("/")), _make_headers(key), None)
@@ -81,29 +69,6 @@ class Address:
             return {}
         trace = partial(_check_before_sending, self.url)
         return {"request": [lambda request: request.extensions.update(trace=trace)]}
-
-
-class _HttpOnly(Caller):
-    """A client that is being created. It cannot use Ray, and only its calls wait."""
-
-    def shares_ray_with(self, job: JobEntry, app: str) -> bool:
-        return False
-
-    def finds_on_ray(self, app: str) -> bool:
-        return False
-
-    def search_machine(self, app: str | None) -> OwnUrl | None:
-        found = find_local_url(app, timeout_s=0)
-        if found or app:  # Only a running service can tell an application's route prefix.
-            return found
-        return choose_local_url(None)
-
-
-def _find_default(key: str | None) -> tuple[str, str | None]:
-    service = find_service(_HttpOnly(), key=key)
-    if service.url is None:
-        raise NotReady(describe_absence(service.named_app))
-    return service.url, service.key
 
 
 def _check_before_sending(url: OwnUrl, event: str, _: object) -> None:
@@ -163,4 +128,4 @@ def _find_proxy(url: httpx.URL) -> httpx.URL | None:
     return proxy
 
 
-__all__ = ["Address", "DefaultUrl", "httpx"]
+__all__ = ["Address", "httpx"]

@@ -7,15 +7,17 @@ the port.
 from __future__ import annotations
 
 import time
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from cluster.errors import ConfigError, NotReady
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
-from cluster.serving.client.http.response import HttpResponse
-from cluster.serving.client.http.routes import DEFAULT_URL
 from cluster.serving.client.own_url import OwnUrl
-from cluster.serving.names import APP, URL_VARIABLE
+from cluster.serving.names import APP, DEFAULT_URL, URL_VARIABLE
 from cluster.serving.runtime.registry import list_services
+
+if TYPE_CHECKING:
+    from httpx import Response
 
 POLL_INTERVAL_S = 0.5
 
@@ -71,20 +73,15 @@ def _probe(url: OwnUrl, app: str | None, timeout_s: float) -> OwnUrl | None:
     client = httpx.Client(
         base_url=url, timeout=PROBE_TIMEOUT_S, trust_env=False, verify=False, event_hooks=hooks
     )
-
-    def get(path: str) -> HttpResponse:
-        sent = client.get(path)
-        return HttpResponse(sent.status_code, sent.content)
-
     with client:
         while True:
             try:
-                routes = get("/-/routes")
+                routes = client.get("/-/routes")
                 if (prefix := _find_prefix(routes, app or APP)) is not None:
                     return OwnUrl(url + prefix)
-                if app is None and _is_reward_service(get("/readyz")):
+                if app is None and _is_reward_service(client.get("/readyz")):
                     return url
-                is_starting = routes.status == 503 or routes.body == b"{}"
+                is_starting = routes.status_code == 503 or routes.content == b"{}"
             except httpx.ReadTimeout:  # Serve holds a request until the Ingress has started.
                 is_starting = True
             except httpx.HTTPError:
@@ -94,10 +91,19 @@ def _probe(url: OwnUrl, app: str | None, timeout_s: float) -> OwnUrl | None:
             time.sleep(POLL_INTERVAL_S)
 
 
-def _find_prefix(routes: HttpResponse, app: str) -> str | None:
-    table = routes.parse_json() if routes.status == 200 else {}
+def _find_prefix(routes: Response, app: str) -> str | None:
+    table = _parse_object(routes) if routes.status_code == 200 else {}
     return next((prefix.rstrip("/") for prefix, name in table.items() if name == app), None)
 
 
-def _is_reward_service(ready: HttpResponse) -> bool:
-    return ready.status == 200 or (ready.status == 503 and "error" in ready.parse_json())
+def _is_reward_service(ready: Response) -> bool:
+    if ready.status_code == 503:
+        return "error" in _parse_object(ready)
+    return ready.status_code == 200
+
+
+def _parse_object(response: Response) -> dict[str, Any]:
+    try:
+        return dict(response.json())
+    except (ValueError, TypeError):  # Another program has the port.
+        return {}

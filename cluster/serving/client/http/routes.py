@@ -5,8 +5,6 @@ from __future__ import annotations
 from cluster.serving.deadline import check_deadline
 from cluster.serving.progress import DEFAULT_PATIENCE_S
 
-DEFAULT_URL = "http://127.0.0.1:8000"
-"""The default address of `reward-cluster serve`."""
 SCORE_PATH = "/v1/score"
 SCORE_ROUTE = ("POST", SCORE_PATH)
 SLEEP_ROUTE = ("POST", "/sleep")
