@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from cluster.data.images import ImageEncoder, ImageTable, estimate_uri_bytes
 from cluster.data.media import find_media, list_images, map_media
@@ -27,12 +27,24 @@ from cluster.serving.deadline import cap_wait_s
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
-    from cluster.serving.client.contract import AsyncClient, Client
+    from cluster.types import ModelInfo
 
 PLAN_TTL_S = 5.0
 PLAN_TIMEOUT_S = 10.0
 
 Fetch = Callable[[float], "RewardPlan | None"]
+
+
+class _Client(Protocol):
+    def reward_plan(self, deadline_s: float, /) -> RewardPlan | None: ...
+
+    def model(self) -> ModelInfo: ...
+
+
+class _AsyncClient(Protocol):
+    async def reward_plan(self, deadline_s: float, /) -> RewardPlan | None: ...
+
+    async def model(self) -> ModelInfo: ...
 
 
 class TooManyImages(Exception):
@@ -165,7 +177,7 @@ class ClientMedia(_Media):
 
     @contextmanager
     def prepare(
-        self, client: Client, items: list[Any], options: CallOptions
+        self, client: _Client, items: list[Any], options: CallOptions
     ) -> Iterator[PreparedCall]:
         """Wait for a call's turn and encode it. Its images count as in flight during the block."""
         self._refresh_all(client, options)
@@ -187,7 +199,7 @@ class ClientMedia(_Media):
                 self.is_known = True
             self._fetched_at = time.monotonic()
 
-    def _refresh_all(self, client: Client, options: CallOptions) -> None:
+    def _refresh_all(self, client: _Client, options: CallOptions) -> None:
         self.refresh(client.reward_plan, options.deadline)
         if self._bypasses_plan(options) and self._should_describe(options.deadline):
             with suppress(Exception):
@@ -201,7 +213,7 @@ class AsyncClientMedia(_Media):
     @asynccontextmanager
     async def prepare(
         self,
-        client: AsyncClient,
+        client: _AsyncClient,
         items: list[Any],
         options: CallOptions,
         max_bytes: float = math.inf,
@@ -228,7 +240,7 @@ class AsyncClientMedia(_Media):
                 await asyncio.to_thread(self._encode, call)
             yield call
 
-    async def _refresh_all(self, client: AsyncClient, options: CallOptions) -> None:
+    async def _refresh_all(self, client: _AsyncClient, options: CallOptions) -> None:
         if self._is_stale:
             with suppress(Exception):
                 self.plan = await client.reward_plan(cap_wait_s(options.deadline, PLAN_TIMEOUT_S))
