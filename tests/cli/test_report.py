@@ -12,7 +12,6 @@ from support.effects import QUALITY, make_plan, send
 from support.runs import Watched
 
 from cluster.cli import main
-from cluster.offline.report import content
 
 
 async def train(job, steps, **options):
@@ -88,16 +87,15 @@ def test_without_a_history_the_curves_come_from_the_samples(job, is_missing):
 
 
 @pytest.mark.thorough
-async def test_a_long_run_of_long_texts_is_thinned_evenly(monkeypatch, tmp_path):
+async def test_a_long_run_keeps_every_step_and_evenly_spaced_texts(monkeypatch, tmp_path):
     job = Watched(monkeypatch, tmp_path)
-    monkeypatch.setattr(content, "MAX_CURVE_BYTES", 30_000)
     await train(job, range(1, 201), text="😀" * 4000)
     _, data = report(job.folder)
     assert (job.folder / "report.html").stat().st_size < 5.5e6
     steps = data["runs"][0]["steps"]
-    assert len(steps) < 30
+    assert [step["first"] for step in steps] == list(range(1, 201))
     assert sum(step["n_samples"] for step in steps) == 1200
-    assert all(step["recording"] for step in steps)
+    assert all(any(step["recording"] for step in steps[i : i + 8]) for i in range(200))
     assert {1, 200} < {row["step"] for row in data["samples"]}
 
 

@@ -19,7 +19,6 @@ from cluster.serving.runs.recording import RECORDING_ID
 from cluster.serving.runs.summary import RunSummary
 
 MAX_SAMPLE_BYTES = 5_000_000
-MAX_CURVE_BYTES = 4_000_000
 
 
 @dataclass(slots=True)
@@ -70,21 +69,12 @@ def read_report(folder: Path) -> Report:
 
 
 def _add_curves(report: Report, jobs: Sequence[Job], shown: Sequence[StepFile]) -> None:
-    """Summarize the jobs, and merge neighbouring steps until they fit on the page."""
-
     def has_samples(entry: Entry) -> bool:
         numbers = (file.number for file in shown if file.recording == entry.recording)
         return any(entry.first <= number <= entry.last for number in numbers)
 
-    n_merged = 1
-    while True:
-        report.runs = list(summarize_jobs(jobs, "train", has_samples, n_merged))
-        report.evaluations = list(summarize_jobs(jobs, "eval", has_samples, n_merged))
-        curves = [*report.runs, *report.evaluations]
-        size = sum(len(to_script_text(curve)) for curve in curves)
-        if size <= MAX_CURVE_BYTES or all(len(curve.steps) == 1 for curve in curves):
-            return
-        n_merged *= size // MAX_CURVE_BYTES + 1
+    report.runs = list(summarize_jobs(jobs, "train", has_samples))
+    report.evaluations = list(summarize_jobs(jobs, "eval", has_samples))
 
 
 def _explain_emptiness(folder: Path, problems: Sequence[str]) -> str:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import reduce
-from operator import add
 
 from cluster.rewards.effect import add_sums, compute_effects
 from cluster.serving.runs.history import Entry, summarize_steps
@@ -16,19 +14,17 @@ from cluster.types import Phase
 
 
 def summarize_jobs(
-    jobs: Sequence[Job], phase: Phase, has_samples: Callable[[Entry], bool], n_merged: int = 1
+    jobs: Sequence[Job], phase: Phase, has_samples: Callable[[Entry], bool]
 ) -> Iterator[RunSummary]:
-    """Yield each job's curve and those that it replaced, with `n_merged` entries in each point."""
+    """Yield each job's curve and those that it replaced."""
     for job in jobs:
         for name, entries in reversed(list(job.list_curves(phase))):
             if not entries:
                 continue
-            starts = range(0, len(entries), n_merged)
-            points = [reduce(add, entries[start : start + n_merged]) for start in starts]
             yield RunSummary(
                 name,
                 job.unit,
-                summarize_steps(points, has_samples),
+                summarize_steps(entries, has_samples),
                 list_remarks(entries, job.unit, phase),
                 job.attempt,
                 may_include_evaluation=not job.knows_phase,

@@ -100,6 +100,7 @@ class OpenStep:
     """A recent step. Its groups and its waiting time are not yet in its `Entry`.
 
     Attributes:
+        reported: The sum of its reports, which the run's entries have too.
         unwritten_since: When the oldest sample that is not in the recording arrived, if any.
         entry: The cached result of `to_entry`.
         file_suffix: Keeps a step that opens again, as after a crash, from replacing its file.
@@ -107,6 +108,7 @@ class OpenStep:
 
     number: int
     recording: str
+    reported: Entry
     groups: StepGroups = field(default_factory=StepGroups)
     busy: list[Interval] = field(default_factory=list)
     earlier_busy_s: float = 0.0
@@ -147,6 +149,10 @@ class OpenStep:
             )
         return self.entry
 
+    def sum_reports(self) -> Entry:
+        """Return all sums since the step opened."""
+        return self.reported + self.to_entry()
+
 
 @dataclass(slots=True)
 class Run:
@@ -171,22 +177,24 @@ class Run:
     def add(self, number: int, step: StepReport, now: float) -> list[OpenStep]:
         """Add a report to the step or burst `number`, and return the steps that close."""
         busy = step.busy
-        self.insert(
-            Entry(
-                number,
-                number,
-                self.recording,
-                busy[0][0],
-                busy[-1][1],
-                n_samples=step.n_samples,
-                n_failed=step.n_failed,
-                moments=step.moments,
-                n_failed_by_reward=step.n_failed_by_reward,
-                models=step.models,
-                effect=step.effect,
-            )
+        entry = Entry(
+            number,
+            number,
+            self.recording,
+            busy[0][0],
+            busy[-1][1],
+            n_samples=step.n_samples,
+            n_failed=step.n_failed,
+            moments=step.moments,
+            n_failed_by_reward=step.n_failed_by_reward,
+            models=step.models,
+            effect=step.effect,
         )
-        current = self.open_steps.pop(number, None) or OpenStep(number, self.recording)
+        self.insert(entry)
+        if current := self.open_steps.pop(number, None):
+            current.reported += entry
+        else:
+            current = OpenStep(number, self.recording, entry)
         self.open_steps[number] = current
         current.add_busy(busy)
         current.groups.merge(step.groups)

@@ -18,6 +18,7 @@ from pathlib import Path
 from cluster.data.files.jsonl import atomic_file
 from cluster.serving.runs.job import Job, JobKey, combine_copies
 from cluster.serving.runs.recording import PRIVATE_FILE, PRIVATE_FOLDER
+from cluster.serving.runs.step_files import split_merged_steps
 from cluster.serving.runs.store import Saved, decode, encode_line
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -31,9 +32,11 @@ _FILE_NAME = re.compile(rf"{re.escape(PREFIX)}(?:-(?P<topic>\w+)-[0-9a-f]+)?")
 
 
 def read_all_jobs(folder: Path, on_problem: Callable[[str], None]) -> list[Job]:
-    """Return every job in a folder, with all its launches."""
+    """Return every job in a folder, with all its launches and steps."""
     names = [name for name, topic in _list_files(folder).items() if topic != SAMPLE_IDS]
-    return _read_files(folder, names, on_problem).jobs
+    jobs = _read_files(folder, names, on_problem).jobs
+    split_merged_steps(folder, jobs)
+    return jobs
 
 
 class HistoryFiles:

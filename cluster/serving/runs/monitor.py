@@ -154,7 +154,7 @@ class RunMonitor:
         for step in steps:
             if self._recording and step.unwritten_since is not None:
                 step.unwritten_since = None
-                self._recording.write(run, step, job.list_recordings())
+                self._recording.write(job, run, step)
 
     def _scan(self, changed: Collection[str] = ()) -> None:
         if self._recording:

@@ -18,12 +18,15 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from cluster.config import RecordingConfig
 from cluster.data.files.jsonl import atomic_file, to_json_line
+from cluster.serving.runs import step_files
 from cluster.serving.runs.history import OpenStep, Run
+from cluster.serving.runs.job import Job
 from cluster.serving.runs.rows import build_rows
 from cluster.serving.runs.summary import RecordingStatus
 from cluster.types import Phase
@@ -67,6 +70,7 @@ class Recording:
     def __init__(self, config: RecordingConfig) -> None:
         assert config.folder is not None
         self._folder = Path(config.folder).expanduser()
+        self._sums_path = self._folder / step_files.make_file_name()
         self._max_bytes = config.max_mib * MIB
         self._thread = ThreadPoolExecutor(1, "recording")
         self._lock = threading.Lock()
@@ -78,11 +82,10 @@ class Recording:
         """Start to keep track of only these recordings. Those in `changed` are listed anew."""
         self._thread.submit(self._scan, recordings, changed)
 
-    def write(self, run: Run, step: OpenStep, of_job: Collection[str]) -> None:
-        """Start to write or rewrite the file of a step. This neither blocks nor raises.
-
-        `of_job` has the recordings of its job, which share the size limit.
-        """
+    def write(self, job: Job, run: Run, step: OpenStep) -> None:
+        """Start to write or rewrite a step's sums and samples. This neither blocks nor raises."""
+        sums = step_files.encode_step(job, run, step)
+        of_job = job.list_recordings()
         held = step.groups.groups
         recording = step.recording
         number = step.number
@@ -103,6 +106,7 @@ class Recording:
 
         def write_file() -> None:
             try:
+                self._append_sums(sums)
                 limit = min(MAX_STEP_BYTES, self._max_bytes // 4)
                 if content := _serialize(head, groups, limit):
                     self._make_room({recording, *of_job}, len(content))
@@ -187,8 +191,12 @@ class Recording:
             self._delete_one(max(sizes, key=sizes.__getitem__))
             sizes = self._measure(recordings)
 
-    def _store(self, recording: str, name: str, number: int, content: bytes) -> None:
+    def _append_sums(self, line: bytes) -> None:
         self._folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
+        with open(self._sums_path, "ab", opener=partial(os.open, mode=PRIVATE_FILE)) as file:
+            file.write(line)
+
+    def _store(self, recording: str, name: str, number: int, content: bytes) -> None:
         (self._folder / recording).mkdir(PRIVATE_FOLDER, exist_ok=True)
         with atomic_file(self._folder / recording / name, mode=PRIVATE_FILE) as file:
             file.write(content)

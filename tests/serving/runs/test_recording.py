@@ -193,7 +193,7 @@ async def test_only_the_owner_can_read_what_is_created(job, exists):
     await job.call([("Q", "A")], [score(0.0)], step=0, sample_ids=[1])
     await job.stop()
     modes = sorted(path.stat().st_mode & 0o777 for path in job.folder.rglob("*"))
-    assert modes == [0o600, 0o600, 0o600, 0o700]
+    assert modes == [0o600] * 4 + [0o700]
     assert job.folder.stat().st_mode & 0o777 == (0o755 if exists else 0o700)
 
 
