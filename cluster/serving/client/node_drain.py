@@ -16,6 +16,7 @@ from typing import Any
 import ray
 
 from cluster.serving.client.actor_facade import is_in_facade
+from cluster.serving.client.named_actors import flush_actors
 from cluster.serving.runtime.ray_private import list_app_details, list_draining_nodes
 from cluster.serving.runtime.ray_session import guard_serve_call
 
@@ -49,6 +50,7 @@ def _watch(actor: Any, node: str, app: str, is_idle: Callable[[], bool]) -> None
     while not is_idle() and time.monotonic() < end:
         time.sleep(0.05)
     logger.info("This node is being drained, so the client actor restarts on another.")
+    flush_actors([actor])
     ray.kill(actor, no_restart=False)
 
 

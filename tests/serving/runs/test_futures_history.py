@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from support.runs import score
-from support.serving import get
+from support.serving import get, until
 
 from cluster import connect, disconnect
 from cluster.serving.calls import CallOptions
@@ -27,6 +27,28 @@ def test_futures_have_their_jobs_name_and_their_last_step(plain_app, monkeypatch
 
     assert list_steps(plain_app, "futures") == [1, 2]
     assert list_steps(plain_app, "stated") == [1]
+
+
+@pytest.mark.ray
+def test_an_actor_reports_its_last_step_before_it_leaves_a_draining_node(plain_app):
+    def delay_reports(_):
+        from cluster.serving.runs import reporter
+
+        reporter.REPORT_INTERVAL_S = 3600
+
+    def drain(_):
+        from cluster.serving.client import node_drain
+
+        node_drain._may_leave = lambda *_: True  # The shared node must stay.
+        node_drain._measure_time_left_s = lambda _: None
+
+    client = connect(plain_app, name="drained")
+    get(client.__ray_call__.remote(delay_reports))
+    get(client.score_group.remote("Q", ["a", "b"], step=1, caller={"job_name": "drained"}))
+    get(client.__ray_call__.remote(drain))
+
+    until(lambda: list_steps(plain_app, "drained") == [1])
+    disconnect(plain_app, name="drained")
 
 
 async def test_a_flush_waits_for_the_report_under_way_and_sends_the_rest(monkeypatch):
