@@ -33,8 +33,8 @@ from cluster.lab.tiny.dialogues import Dialogue, read_dialogues
 from cluster.lab.tiny.model import MAX_TOKENS, build_untrained_model
 from cluster.lab.tiny.pretraining import PretrainingConfig, pretrain
 from cluster.lab.tiny.tokenizer import train_tokenizer
-from cluster.offline.manifest import claim, read_manifest
-from cluster.offline.run_folder import check_run_folder, list_checkpoints
+from cluster.offline.manifest import claim
+from cluster.offline.run_folder import check_command, check_run_folder, list_checkpoints
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.toy_preferences import KINDS, GradedGroup, generated_groups, of_each
 from cluster.rlhf.training.model import load_starting_model
@@ -150,7 +150,7 @@ def train_tiny_model(
         ConfigError: If `folder` holds a model that this function did not write.
     """
     models = [*list_model_files(folder), *list_checkpoints(folder)]
-    is_own = "preset" in read_manifest(folder)
+    is_own = check_command(folder, "preset")
     check_run_folder(folder, [recipe.texts], is_own=is_own, models=models)
     dialogues = read_dialogues(recipe.texts)
     log(
