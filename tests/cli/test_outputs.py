@@ -109,7 +109,7 @@ def test_a_model_that_the_command_did_not_write_is_kept(command, cause):
 
 def test_an_evaluation_in_a_models_folder_does_not_make_it_a_training_run():
     Path("model/made_from.json").write_text(json.dumps({"suite": "pairs", "finished_step": 0}))
-    assert_refused(f"{TRAIN} pairs.jsonl --model tiny --out model", "did not write")
+    assert_refused(f"{TRAIN} pairs.jsonl --model tiny --out model", "choose another output folder")
 
 
 @pytest.mark.parametrize("write", [annotate_file, rescore_file])
@@ -125,6 +125,26 @@ def test_annotate_claims_no_folder_for_a_refused_model(smallest_checkpoint, monk
     with pytest.raises(ModelRefused, match="--pad-token"):
         annotate_file("data", Path("out"), EngineConfig(model="./merged", numerics="reference"))
     assert not Path("out.parts").exists()
+
+
+@pytest.mark.parametrize(
+    "command", ["pairs data y --rejects ./y", "annotate data y --model tiny --histogram y"]
+)
+def test_one_output_does_not_replace_another(command):
+    assert_refused(command, "two outputs are the file")
+
+
+def test_outputs_may_share_a_device():
+    done = CliRunner().invoke(main, ["pairs", "data", os.devnull, "--rejects", os.devnull])
+    assert done.exit_code == 0
+
+
+@pytest.mark.parametrize("name", ["bad.jsonl", "bad.csv", "bad.parquet"])
+def test_only_the_owner_can_read_new_rejects(name):
+    write_lines(Path("data/2.jsonl"), [{"prompt": "private"}])
+    CliRunner().invoke(main, ["select", "data", "y", "--rejects", name])
+    assert Path(name).stat().st_mode & 0o777 == 0o600
+    assert Path("y").stat().st_mode == Path("pairs.jsonl").stat().st_mode
 
 
 def test_a_file_on_standard_input_is_an_input():

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster.data.files.jsonl import atomic_file, write_rows
+from cluster.data.files.jsonl import atomic_file, atomic_folder, write_rows
 
 
 def mode_of(path):
@@ -36,6 +36,13 @@ def test_a_replaced_file_keeps_its_mode_from_the_first_byte(path, mode):
         file.write(b"new")
     assert mode_of(path) == mode
     assert path.read_bytes() == b"new"
+
+
+def test_a_replaced_folder_keeps_its_mode(path):
+    path.mkdir(0o700)
+    with atomic_folder(path):
+        path.rmdir()
+    assert mode_of(path) == 0o700
 
 
 def test_a_replaced_file_keeps_its_group(path):

@@ -52,11 +52,13 @@ def check_outputs(
         config: The command's model, whose template and head may be files.
 
     Raises:
-        ConfigError: An output is an input or a part of a model, or its format needs a package.
+        ConfigError: An output is an input, another output or a part of a model, or its format
+            needs a package.
     """
     paths = [path for path in outputs if path is not None and path != STDIO]
     for path in paths:
         check_writable(path)
+    _check_distinct(paths)
     replaced = [path for path in paths if os.path.isfile(path)]
     if not replaced:
         return
@@ -82,6 +84,16 @@ def check_outputs(
 def list_model_files(folder: Path) -> list[Path]:
     """Return the weights, configs and tokenizer files in `folder`, which need not exist."""
     return sorted(path for path in folder.glob("*") if _matches(path, _MODEL_FILES))
+
+
+def _check_distinct(paths: Iterable[Path]) -> None:
+    files = [path.resolve() for path in paths if os.path.isfile(path) or not os.path.exists(path)]
+    for path in files:
+        if files.count(path) > 1:
+            raise ConfigError(
+                f"two outputs are the file {path}, so one would replace the other; give each its "
+                "own name"
+            )
 
 
 def _has_weights(folder: Path) -> bool:

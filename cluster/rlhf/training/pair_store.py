@@ -14,7 +14,7 @@ from typing import Any, overload
 import numpy as np
 import numpy.typing as npt
 
-from cluster.data.files.jsonl import write_json
+from cluster.data.files.jsonl import PRIVATE_FOLDER, write_json
 from cluster.rlhf.training.pairs import Pair
 from cluster.types import Encoding
 
@@ -40,7 +40,7 @@ _KINDS = "kinds.json"
 
 def write_store(folder: Path, pairs: Iterable[Pair]) -> int:
     """Stream `pairs` to `folder` and return their number."""
-    folder.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
     kinds: dict[str, int] = {}
     start = n = 0
     with (folder / _IDS).open("wb") as ids, (folder / _TABLE).open("wb") as table:

@@ -15,9 +15,8 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.data.files.jsonl import atomic_file
+from cluster.data.files.jsonl import PRIVATE_FILE, PRIVATE_FOLDER, atomic_file
 from cluster.serving.runs.job import Job, JobKey, combine_copies
-from cluster.serving.runs.recording import PRIVATE_FILE, PRIVATE_FOLDER
 from cluster.serving.runs.step_files import split_merged_steps
 from cluster.serving.runs.store import Saved, decode, encode_line
 

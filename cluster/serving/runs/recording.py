@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from cluster.config import RecordingConfig
-from cluster.data.files.jsonl import atomic_file, to_json_line
+from cluster.data.files.jsonl import PRIVATE_FILE, PRIVATE_FOLDER, atomic_file, to_json_line
 from cluster.serving.runs import step_files
 from cluster.serving.runs.history import OpenStep, Run
 from cluster.serving.runs.job import Job
@@ -37,8 +37,6 @@ MIB = 2**20
 BLOCK_BYTES = 4096
 MAX_STEP_BYTES = 16 * MIB
 MAX_PENDING_BYTES = 64 * MIB
-PRIVATE_FOLDER = 0o700
-PRIVATE_FILE = 0o600
 RECORDING_ID = re.compile(r"\d{8}-\d{6}-[A-Za-z0-9_-]{1,40}-[0-9a-f]{8}")
 STEP_FILE = re.compile(r"(?:step|burst)-(\d+)-[0-9a-f]{8}\.jsonl")
 
