@@ -11,14 +11,13 @@ from typing import Any
 
 from cluster import __version__
 from cluster.errors import ConfigError
-from cluster.serving.batching.router import RosterRouter
 from cluster.serving.names import STOP_COMMAND
 from cluster.serving.runtime.ray_private import list_app_details
 from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.versions import find_oldest
 
 FIRST_UPGRADABLE = "0.13.0"
-_ROUTER = f"{RosterRouter.__module__}:{RosterRouter.__name__}"
+_EARLIER_ROUTER = "cluster.serving.replica.router:RosterRouter"
 
 
 def is_upgradable(release: str) -> bool:
@@ -46,5 +45,6 @@ def refuse_earlier_services() -> None:
 
 def _has_earlier_router(deployment: Mapping[str, Any]) -> bool:
     """Serve's config tells the release even while no replica responds."""
-    router = deployment["deployment_config"]["request_router_config"]["request_router_class"]
-    return router.startswith("cluster.") and router != _ROUTER
+    config = deployment["deployment_config"]["request_router_config"]
+    router: str = config["request_router_class"]
+    return router == _EARLIER_ROUTER
