@@ -37,6 +37,7 @@ from cluster.rewards.plan import RewardPlan, needs_model
 from cluster.serving import config_checks as check
 from cluster.serving.autoscaling import TokenPolicy
 from cluster.serving.http.api_keys import KeyRing, make_admin_key_warning
+from cluster.serving.http.keyless import must_identify_callers
 from cluster.serving.names import APP, BATCHER, DEPLOYMENTS, INGRESS, REPLICA, REWARDS
 
 LOCAL = packaged("serve_local.yaml")
@@ -82,9 +83,6 @@ def load_config_file(
         schema.logging_config = LoggingConfig(enable_access_log=False)
     if host:
         schema.http_options.host = host
-    if "proxy_location" not in values and schema.http_options.host in check.LOOPBACK:
-        # With Serve's default, a proxy on every node, a service cannot identify its callers.
-        schema.proxy_location = ProxyLocation.HeadOnly
     if args:
         app = _get_only_app(schema, path)
         app.args = merged(app.args, args)
@@ -104,6 +102,10 @@ def load_config_file(
     if problems:
         raise ConfigError("\n  ".join([f"invalid config file {path}:", *problems]))
     for app, config in iter_reward_apps(schema):
+        is_private = must_identify_callers(config.http, app.model_dump(exclude_unset=True))
+        if is_private and "proxy_location" not in values:
+            # With Serve's default, a proxy on every node, a service cannot identify its callers.
+            schema.proxy_location = ProxyLocation.HeadOnly
         if not needs_model(config):  # Serve rejects a Replica block if no Replica is deployed.
             app.deployments = [block for block in app.deployments if block.name != REPLICA]
             if checkpoint:

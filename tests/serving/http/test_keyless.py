@@ -11,12 +11,12 @@ from cluster.config import HttpConfig
 from cluster.errors import ConfigError
 from cluster.serving.deployment.serve_config import load_config_file
 from cluster.serving.http import keyless, own_user
-from cluster.serving.http.api_keys import KeyRing
+from cluster.serving.http.api_keys import KeyDigest, KeyRing
 from cluster.serving.runtime import ray_private
 from cluster.serving.runtime.placement import SERVICE_NODES, place_on_head
 
 APP = {"name": "keyless", "route_prefix": "/keyless", "import_path": "cluster.serving.app:build"}
-KEYED = {"name": "Ingress", "user_config": KeyRing.from_keys([b"key"]).to_user_config()}
+KEYED = {"name": "Ingress", "user_config": KeyRing([KeyDigest.from_key(b"key")]).to_user_config()}
 
 
 @pytest.fixture
@@ -59,12 +59,21 @@ def test_a_ray_that_no_other_machine_can_join_may_have_a_proxy_on_every_node(pre
     assert place_on_head().items() <= options["ray_actor_options"].items()
 
 
-@pytest.mark.parametrize(("host", "location"), [("::1", "HeadOnly"), ("0.0.0.0", "EveryNode")])
-def test_serve_gives_a_config_on_loopback_one_proxy(tmp_path, monkeypatch, host, location):
-    monkeypatch.setenv("REWARD_CLUSTER_KEYS", "key")
+@pytest.mark.parametrize(
+    ("http", "blocks", "location"),
+    [
+        ({}, [], "HeadOnly"),
+        ({}, [KEYED], "EveryNode"),
+        ({"open_to_network": True}, [], "EveryNode"),
+    ],
+)
+def test_serve_keeps_a_proxy_on_every_node_unless_it_must_identify_callers(
+    tmp_path, http, blocks, location
+):
+    app = APP | {"args": {"engine": {"model": "tiny"}, "http": http}, "deployments": blocks}
     path = tmp_path / "config.yaml"
-    path.write_text(str({"applications": [APP | {"args": {"engine": {"model": "tiny"}}}]}))
-    assert load_config_file(path, host=host).proxy_location == location
+    path.write_text(str({"applications": [app]}))
+    assert load_config_file(path, host="127.0.0.1").proxy_location == location
 
 
 def find_ingress_node():
