@@ -9,7 +9,6 @@ import sys
 
 from cluster import Conversation, HttpClient, Score, rewards_of
 
-URL = sys.argv[1] if sys.argv[1:] else os.environ.get("REWARD_CLUSTER_URL", "http://127.0.0.1:8000")
 CHATS: list[Conversation] = [
     ("What is 7 + 5?", "7 + 5 = 12"),
     ("What is 7 + 5?", "Bananas."),
@@ -19,7 +18,8 @@ CHATS: list[Conversation] = [
 
 
 def main() -> None:
-    with HttpClient(URL, os.environ.get("REWARD_API_KEY")) as client:
+    key = os.environ.get("REWARD_API_KEY")
+    with HttpClient(sys.argv[1], key) if sys.argv[1:] else HttpClient() as client:
         served = client.model()
         results = client.score(CHATS)
     print(f"{served.model} at {served.revision}")

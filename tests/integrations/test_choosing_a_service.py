@@ -2,8 +2,10 @@
 
 import asyncio
 import os
+import runpy
 import socket
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import pytest
 from support.http_server import listening
@@ -21,6 +23,7 @@ from cluster.serving.http.app import build_http_app
 from cluster.serving.runtime.registry import ServiceEntry, register_service
 
 CHAT = [("Hi", "Hello")]
+EXAMPLE = Path(__file__).parents[2] / "ops/examples/http_client.py"
 
 
 class Neighbour:
@@ -112,6 +115,14 @@ def test_a_neighbour_on_the_default_port_gets_nothing(open_caller, neighbour):
     neighbour.listen()
     with pytest.raises((NotReady, ConfigError), match=r"another user.*set REWARD_CLUSTER_URL"):
         open_caller()(CHAT)
+    assert neighbour.read_received() == b""
+
+
+def test_the_example_sends_nothing_to_a_neighbour(neighbour, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["http_client.py"])
+    neighbour.listen()
+    with pytest.raises(ConfigError, match="belongs to another user"):
+        runpy.run_path(str(EXAMPLE), run_name="__main__")
     assert neighbour.read_received() == b""
 
 
