@@ -19,7 +19,7 @@ from cluster.engine.checkpoint import compute_revision, pin
 from cluster.errors import ConfigError, RewardError, TooLong
 from cluster.offline.identity import ScorerIdentity
 from cluster.offline.manifest import finished, read_manifest
-from cluster.offline.run_folder import check_run_folder, list_checkpoints
+from cluster.offline.run_folder import check_command, check_run_folder, list_checkpoints
 from cluster.offline.runs import Progress, Run, Say
 from cluster.offline.scorers import plan_record
 from cluster.offline.upgrades import (
@@ -72,11 +72,11 @@ def check_out(config: PolicyRun, name: str, seeds: Sequence[int] = ()) -> None:
     for run in split_by_seed(config, name, seeds):
         folder = Path(run.out)
         if name != "ppo":
-            is_own = "policy" in read_manifest(folder / name)
+            is_own = check_command(folder, name)
             check_run_folder(folder, sources, is_own=is_own, files=[plot, "curve.json"])
             continue
         for each in [folder, folder / "control"] if getattr(config, "control", False) else [folder]:
-            is_own = "policy" in read_manifest(each)
+            is_own = check_command(each, name)
             # Once any run has finished there, `ppo` replaces the policy instead of renaming it.
             policies = each.glob("policy") if finished(each) else ()
             models = [*list_checkpoints(each), *policies]

@@ -20,6 +20,7 @@ import torch
 from cluster.config import EngineConfig
 from cluster.config.model_choice import require_model
 from cluster.data.files.input_files import find_input
+from cluster.data.files.jsonl import copy_permissions
 from cluster.data.files.outputs import list_model_files
 from cluster.engine.checkpoint import (
     InputFormat,
@@ -39,7 +40,12 @@ from cluster.offline.manifest import (
     read_first_version,
     read_manifest,
 )
-from cluster.offline.run_folder import CHECKPOINTS, check_run_folder, list_checkpoints
+from cluster.offline.run_folder import (
+    CHECKPOINTS,
+    check_command,
+    check_run_folder,
+    list_checkpoints,
+)
 from cluster.offline.runs import Checkpoints, Run, open_run
 from cluster.offline.upgrades import restore_commit
 from cluster.rlhf.config import TrainConfig
@@ -176,9 +182,6 @@ def train_reward_model(
 def _check_out(config: TrainConfig) -> None:
     """Raise ConfigError if the run would replace an input, or a model that it did not write."""
     folder = Path(config.out)
-    manifest = read_manifest(folder)
-    # `evaluate` may have replaced the manifest of a finished run, except for its last step.
-    is_own = "pairs" in manifest or (finished(folder) > 0 and "policy" not in manifest)
     start = Path(locate(config.model))
     if folder.is_dir() and os.path.isdir(start) and folder.samefile(start):
         raise ConfigError(
@@ -188,7 +191,7 @@ def _check_out(config: TrainConfig) -> None:
     check_run_folder(
         folder,
         [config.train, config.evaluation],
-        is_own=is_own,
+        is_own=check_command(folder, "train"),
         files=[PLOT],
         models=[*list_model_files(folder), *list_checkpoints(folder)],
     )
@@ -309,16 +312,18 @@ def save_trained(trainer: Trainer, tokenizer: Any, folder: Path, dtype: torch.dt
 def write_model(folder: Path, save: Callable[[Path], None], main: bool = True) -> None:
     """Call `save` on a temporary folder, and move its files into `folder`, weights last.
 
-    Each file is replaced atomically. Only the `main` process moves files.
+    Each file is replaced atomically, and keeps its mode. Only the `main` process moves files.
     """
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder, prefix=".model.") as scratch:
         save(Path(scratch))
         if not main:
             return
+        new = Path(scratch, "config.json").stat()  # Unlike the weights, it follows the umask.
         for path in sorted(Path(scratch).iterdir(), key=lambda p: p.suffix == ".safetensors"):
-            path.chmod(0o644)
-            os.replace(path, folder / path.name)
+            target = folder / path.name
+            copy_permissions(target.stat() if target.exists() else new, path)
+            os.replace(path, target)
 
 
 def _prepare_data(
