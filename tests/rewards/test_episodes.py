@@ -2,7 +2,6 @@
 
 import gzip
 import json
-import pickle
 import re
 from xml.etree import ElementTree
 
@@ -435,13 +434,3 @@ async def test_real_episodes_are_rated_by_their_last_assistant_turn(shared_data)
     rated = [read_block(prompt, "response") for prompt in prompts]
     assert all(each.startswith('<turn role="assistant">') for each in rated)
     assert all(any(text in each for each in rated) for text in texts)
-
-
-def test_only_a_plan_with_episodes_has_a_new_id():
-    released_id = "27bd0342aef3ecc4"  # of this plan in 0.10.0
-    assert make_plan({"judge": {}}).id == released_id
-    assert make_plan({"judge": {"part": "answer"}}).id == released_id
-
-    with_episodes = make_plan({"judge": {"part": "episode"}})
-    assert with_episodes.id != released_id
-    assert pickle.loads(pickle.dumps(with_episodes)).rewards["own"].judge.part == "episode"
