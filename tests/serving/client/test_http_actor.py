@@ -21,7 +21,7 @@ from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, Unauthorized
 from cluster.serving.client.http import exchange, request_slots
 from cluster.serving.deployment.local_cluster import free_port
-from cluster.serving.http.api_keys import KeyRing
+from cluster.serving.http.api_keys import KeyDigest, KeyRing
 from cluster.serving.http.app import build_http_app
 from cluster.serving.runtime.ray_private import get_session_dir
 
@@ -39,7 +39,7 @@ class Remote:
 
     @contextmanager
     def running(self, wrap=lambda app: app):
-        keys = KeyRing.from_keys([KEY.encode()])
+        keys = KeyRing([KeyDigest.from_key(KEY.encode())])
         with listening(wrap(build_http_app(self.scorer, HttpConfig(), keys=keys)), self.port):
             yield
 

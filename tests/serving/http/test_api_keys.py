@@ -4,7 +4,7 @@ import pytest
 
 from cluster.config import HttpConfig
 from cluster.errors import ConfigError
-from cluster.serving.http.api_keys import KeyRing
+from cluster.serving.http.api_keys import KeyDigest, KeyRing
 
 
 def status(client, **headers):
@@ -64,9 +64,9 @@ def test_a_foreign_web_page_cannot_use_a_service_without_keys(connect, header, v
 
 def test_keys_reach_ray_as_salted_digests():
     keys = [b"first", b"second"]
-    user_config = KeyRing.from_keys(keys).to_user_config()
+    user_config = KeyRing(map(KeyDigest.from_key, keys)).to_user_config()
     assert "first" not in str(user_config)
-    assert user_config != KeyRing.from_keys(keys).to_user_config()
+    assert user_config != KeyRing(map(KeyDigest.from_key, keys)).to_user_config()
     ring = KeyRing.from_user_config(user_config, HttpConfig(keys_file="/nowhere"))
     assert [key for key in (*keys, b"third", b"") if ring.accepts(key)] == keys
     assert str(ring) == "2 keys"
