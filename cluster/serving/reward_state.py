@@ -63,7 +63,7 @@ def describe_outage(name: str, failure: str) -> str:
 
 
 def request_reward_state(client: object, deadline_s: float) -> RewardState:
-    """Ask a blocking client's service. Raises RewardError, also if its release cannot answer."""
+    """Ask a blocking client's service. Raises RewardError if it cannot answer."""
     request = getattr(client, "_reward_state", None)
     state = RewardState.from_records([request(deadline_s)] if request else [])
     state.bottlenecks.clear()  # The job's output has them once, and a hook would repeat them.

@@ -128,7 +128,7 @@ def test_outages_do_not_hold_replicas_in_later_pauses():
     assert rhythm.tail_s == 0
 
 
-def test_the_record_of_an_earlier_release_is_restored():
+def test_a_stored_record_is_restored():
     bursts = [[i, 620 * i, 620 * i + 20, 4000, 0, 100, 20, 0] for i in range(3)]
     usage = [60, 900, 300]
     history = History()
