@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
+from starlette.responses import JSONResponse
 from support.http_server import listening
 from support.other_user import make_foreign_socket
 
@@ -219,6 +220,32 @@ def test_among_several_the_name_decides_and_then_the_port(
             HttpClient()
     else:
         assert HttpClient().url == urls[chosen]
+
+
+@pytest.mark.parametrize("names", [["judge"], ["judge", "second judge"]])
+def test_the_default_port_precedes_services_of_other_names(
+    open_caller, app, default_port, expected, monkeypatch, names
+):
+    """Neither `serve run` nor `serve --address` registers its service."""
+    judge = JSONResponse({"/": "judge"})
+    with listening(app, default_port), listening(judge) as (host, port):
+        services = [ServiceEntry("a:1", (name,), f"http://{host}:{port}", 1) for name in names]
+        monkeypatch.setattr(local_search, "list_services", lambda: services)
+        assert rewards_of(open_caller()(CHAT)) == expected
+
+
+def test_another_program_of_the_user_on_the_default_port_is_passed_over(
+    open_caller, url, default_port, expected
+):
+    with listening(JSONResponse({}, 404), default_port), register_service("a:1", ["other"], url):
+        assert rewards_of(open_caller()(CHAT)) == expected
+
+
+def test_no_other_service_stands_in_while_the_default_one_starts(url, monkeypatch):
+    monkeypatch.setattr(local_search, "DEFAULT_URL", url)
+    starting = f"http://127.0.0.1:{free_port()}"
+    with register_service("a:1", ["reward"], starting):
+        assert HttpClient().url == starting
 
 
 def test_no_caller_takes_another_application_than_the_named(open_caller, url, monkeypatch):

@@ -28,12 +28,12 @@ def find_local_url(app: str | None, timeout_s: float) -> OwnUrl | None:
     Without `app`, it is the default application, or else the one without a route prefix. The
     function waits up to `timeout_s` seconds while Serve has no application yet.
     """
-    url = choose_local_url(app)
-    try:
-        url.check_owner()
-        return _probe(url, app, timeout_s)
-    except (ConfigError, ConnectionError):
-        return None
+    # The default port precedes services of other names, since `serve run` registers nothing.
+    url = choose_local_url(app or APP)
+    if found := _probe_if_own(url, app, timeout_s):
+        return found
+    other = choose_local_url(app)
+    return None if other == url else _probe_if_own(other, app, timeout_s)
 
 
 def choose_local_url(app: str | None) -> OwnUrl:
@@ -63,6 +63,14 @@ def describe_absence(app: str | None) -> str:
         f"no {wanted} of yours responds at {choose_local_url(app)}; start one with "
         f"`reward-cluster serve`. For another user's or another machine's, set {URL_VARIABLE}"
     )
+
+
+def _probe_if_own(url: OwnUrl, app: str | None, timeout_s: float) -> OwnUrl | None:
+    try:
+        url.check_owner()
+        return _probe(url, app, timeout_s)
+    except (ConfigError, ConnectionError):
+        return None
 
 
 def _probe(url: OwnUrl, app: str | None, timeout_s: float) -> OwnUrl | None:
