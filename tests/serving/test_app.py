@@ -13,7 +13,6 @@ from support.serve_command import run
 from support.serving import SHIPPED, config_file
 
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
-from cluster.errors import ConfigError
 from cluster.serving import app
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.api_keys import (
@@ -68,9 +67,12 @@ def test_a_proxy_that_needs_open_replica_ports_is_refused(monkeypatch, has_check
     monkeypatch.setattr("ray.serve._private.constants.RAY_SERVE_PROXY_USE_GRPC", True)
     monkeypatch.setattr(ray_private, "replicas_check_token", lambda: has_check)
     monkeypatch.setattr(ray_private, "requires_token", lambda: has_token)
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
 
-    with pytest.raises(ConfigError, match=f"{cause}.* RAY_SERVE_PROXY_USE_GRPC=0"):
-        app.assemble(ClusterConfig(engine=EngineConfig(model="tiny", device="cpu")))
+    with pytest.raises(RayServeException, match=f"{cause}.* RAY_SERVE_PROXY_USE_GRPC=0"):
+        app.build({"engine": {"model": "tiny", "device": "cpu"}})
+    # A driver that calls `assemble` may have other variables than the Ray that it has started.
+    assert app.assemble(ClusterConfig(engine=EngineConfig(model="tiny", device="cpu")))
 
 
 @pytest.mark.parametrize(
