@@ -27,6 +27,8 @@ MAX_BYTES_IN_FLIGHT = 64 * 2**20
 """A call waits while the data URIs in flight at its priority and above have this size."""
 CHECK_INTERVAL_S = 5.0
 """How often waiting calls look for an event loop that has stopped with calls in flight."""
+MIN_STALL_S = 5.0
+"""A call that fails sooner shows no stall: a gateway may have objected to its content."""
 
 
 @dataclass(eq=False, slots=True)
@@ -35,12 +37,14 @@ class Ticket:
 
     Attributes:
         n_bytes: The size of its images, which is an estimate until they are encoded.
+        selections: The distinct sets of rewards that its samples need.
         wake: Is called, from any thread, when the call is admitted or gets an error.
         loop: The event loop of an async call.
         error: Why the call must not be sent. A `NotReady` is to be raised.
     """
 
     n_bytes: int
+    selections: frozenset[str]
     options: CallOptions
     wake: Callable[[], object]
     loop: asyncio.AbstractEventLoop | None = None
@@ -108,7 +112,7 @@ class ImageBudget:
             self._admit_waiting()
 
     def _share_stall(self, failed: Ticket, error: DeadlineExceeded | NotReady) -> None:
-        """If a call has run out of patience, fail those that have waited for all of that time.
+        """If a call has run out of patience, fail those that have waited as long for its rewards.
 
         Only the service can tell a stall from a long queue. If it had to tell each call, an outage
         would take the whole patience again for each `MAX_BYTES_IN_FLIGHT` of a step.
@@ -116,8 +120,11 @@ class ImageBudget:
         assert failed.admitted_at is not None
         if failed.options.deadline is not None or self._scored_at > failed.admitted_at:
             return
+        if time.monotonic() < failed.admitted_at + MIN_STALL_S:
+            return
         for ticket in [each for queue in self._waiting.values() for each in queue]:
-            if ticket.options.deadline is None and ticket.arrived_at <= failed.admitted_at:
+            has_waited = ticket.options.deadline is None and ticket.arrived_at <= failed.admitted_at
+            if has_waited and ticket.selections <= failed.selections:
                 ticket.error = error
                 self._remove(ticket)
                 ticket.wake()

@@ -20,7 +20,7 @@ from cluster.data.images import ImageEncoder, ImageTable, estimate_uri_bytes
 from cluster.data.media import find_media, list_images, map_media
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
-from cluster.errors import InvalidInput, NotReady
+from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.client.image_budget import ImageBudget, Ticket
 from cluster.serving.deadline import cap_wait_s
@@ -70,7 +70,10 @@ class PreparedCall:
         error = self._ticket.error
         if isinstance(error, NotReady):
             raise NotReady(error.message) from error.__cause__
-        return [error.at(i) for i in range(len(self.items))] if error else []
+        if error is None:
+            return []
+        # It may be another sample's error, whose components must not become these samples'.
+        return [DeadlineExceeded(error.message, i) for i in range(len(self.items))]
 
     def compute_wait_s(self) -> float:
         """Return how long to wait before asking again, or 0 to go on."""
@@ -119,6 +122,18 @@ class _Media:
         has_time = deadline is None or deadline > time.monotonic() + PLAN_TIMEOUT_S
         return has_time and time.monotonic() > self._described_at + PLAN_TTL_S
 
+    def _make_ticket(
+        self,
+        items: Sequence[Any],
+        options: CallOptions,
+        wake: Callable[[], object],
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> Ticket:
+        rows = options.fields or [{}]
+        selections = {repr((options.adapter, self._select_rewards(options, row))) for row in rows}
+        n_bytes = self._estimate_bytes(items, options)
+        return Ticket(n_bytes, frozenset(selections), options, wake, loop)
+
     def _estimate_bytes(self, items: Sequence[Any], options: CallOptions) -> int:
         """Return the expected size of a call's data URIs, which is 0 only if it has none."""
         rows = options.fields or [{}] * len(items)
@@ -162,10 +177,14 @@ class _Media:
             return self.model_sees is not False
         if self.plan is None:
             return True
-        names: Any = options.rewards
-        if names is None:
-            names = catch_invalid(self.plan.get_route_weights, fields)
+        names = self._select_rewards(options, fields)
         return not isinstance(names, InvalidInput) and self.plan.shows_images(names)
+
+    def _select_rewards(self, options: CallOptions, fields: Mapping[str, Any]) -> Any:
+        """Return the names of a sample's rewards, the error of its route, or None if unknown."""
+        if options.rewards is not None or self.plan is None:
+            return options.rewards
+        return catch_invalid(self.plan.get_route_weights, fields)
 
 
 class ClientMedia(_Media):
@@ -182,8 +201,7 @@ class ClientMedia(_Media):
         """Wait for a call's turn and encode it. Its images count as in flight during the block."""
         self._refresh_all(client, options)
         woken = threading.Event()
-        ticket = Ticket(self._estimate_bytes(items, options), options, woken.set)
-        with self._queue(items, ticket) as call:
+        with self._queue(items, self._make_ticket(items, options, woken.set)) as call:
             while wait_s := call.compute_wait_s():
                 woken.wait(wait_s)
             if not call.errors:
@@ -220,9 +238,6 @@ class AsyncClientMedia(_Media):
     ) -> AsyncIterator[PreparedCall]:
         """See `ClientMedia.prepare`. Raises TooManyImages before any wait for a turn."""
         await self._refresh_all(client, options)
-        n_bytes = self._estimate_bytes(items, options)
-        if n_bytes > max_bytes:
-            raise TooManyImages
         loop = asyncio.get_running_loop()
         woken = asyncio.Event()
 
@@ -230,7 +245,10 @@ class AsyncClientMedia(_Media):
             with suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(woken.set)
 
-        with self._queue(items, Ticket(n_bytes, options, wake, loop)) as call:
+        ticket = self._make_ticket(items, options, wake, loop)
+        if ticket.n_bytes > max_bytes:
+            raise TooManyImages
+        with self._queue(items, ticket) as call:
             while wait_s := call.compute_wait_s():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wait_s):

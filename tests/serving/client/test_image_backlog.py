@@ -15,15 +15,20 @@ from support.http import made_score
 from support.serving import TEST_TIMEOUT_S, until
 
 from cluster import AsyncHttpClient, HttpClient, rewards_of
+from cluster.config import RewardConfig, TotalConfig
 from cluster.errors import DeadlineExceeded, NotReady
 from cluster.integrations.service import HookService
-from cluster.serving.client import contract, image_budget
+from cluster.rewards.plan import RewardPlan
+from cluster.serving.client import contract, image_budget, media
 from cluster.serving.deployment.local_cluster import free_port
+from cluster.types import Component
 
 FILE_BYTES = 3000
 URI_BYTES = FILE_BYTES * 4 // 3
 N_IN_FLIGHT = 3
 """The number of images that fill a client's limit."""
+HEALTHY = 1000
+"""The number of a sample that never gets the model's error."""
 
 
 def make_file(number, n_bytes=FILE_BYTES):
@@ -55,7 +60,7 @@ class Model:
         while n_images and not self.awake.is_set():
             await asyncio.sleep(0.005)
         self.n_held -= n_images
-        return [self.error or made_score(number) for number in numbers]
+        return [self.error if self.error and n != HEALTHY else made_score(n) for n in numbers]
 
     async def wait_for(self, n_samples):
         await asyncio.to_thread(until, lambda: len(self.arrived) >= n_samples)
@@ -65,6 +70,8 @@ class Model:
 def model(scorer, monkeypatch):
     monkeypatch.setattr(image_budget, "MAX_BYTES_IN_FLIGHT", N_IN_FLIGHT * URI_BYTES)
     monkeypatch.setattr(contract, "MAX_IMAGE_BYTES", 1.5 * URI_BYTES)
+    monkeypatch.setattr(image_budget, "MIN_STALL_S", 0.0)
+    monkeypatch.setattr(media, "PLAN_TTL_S", 3600.0)  # Fetching it again would reorder calls.
     model = Model()
     scorer.score = model.score
     scorer.serving = False  # A client that gets no description of the model sends its images.
@@ -181,6 +188,68 @@ async def test_a_stall_ends_the_backlog_without_sending_it(client, model):
 
     assert {error.message for [error] in await calls} == {"the service made no progress"}
     assert len(model.arrived) <= 3 * N_IN_FLIGHT
+
+
+def score_behind_a_failure(url, model, first, second):
+    """Return the result of a call that waits while the one before it fails and the next does not.
+
+    `first` and `second` are the options of those two calls.
+    """
+
+    async def score():
+        async with AsyncHttpClient(url) as client:
+            ahead = [sample(i) for i in range(N_IN_FLIGHT)]
+            filling = asyncio.create_task(client.score(ahead, **repeat_fields(first)))
+            await model.wait_for(N_IN_FLIGHT)
+            failing = asyncio.create_task(client.score(ahead, **repeat_fields(first)))
+            await asyncio.sleep(0.1)
+            waiting = asyncio.create_task(client.score([sample(HEALTHY)], **second))
+            await asyncio.sleep(0.1)
+            model.awake.set()
+            await asyncio.gather(filling, failing)
+            return await waiting
+
+    def repeat_fields(options):
+        return options | {"fields": options.get("fields", [{}]) * N_IN_FLIGHT}
+
+    return asyncio.run(score())
+
+
+def test_a_call_that_was_not_sent_gets_no_component_of_another_sample(url, model):
+    model.error = DeadlineExceeded("the judge made no progress")
+    model.error.made_of({"math": Component(1.0, "rule math")})
+    results = score_behind_a_failure(url, model, {}, {})
+
+    with pytest.raises(DeadlineExceeded, match="the judge made no progress"):
+        rewards_of(results, component="math")
+
+
+@pytest.mark.parametrize(
+    ("stalled", "healthy"),
+    [
+        ({"rewards": ["a"]}, {"rewards": ["b"]}),
+        ({"fields": [{"task": "a"}]}, {"fields": [{"task": "b"}]}),
+        ({"adapter": "a"}, {}),
+    ],
+)
+def test_a_stall_spares_the_calls_that_need_other_rewards(
+    url, model, scorer, monkeypatch, stalled, healthy
+):
+    rewards = dict.fromkeys("ab", RewardConfig(call="package:function"))
+    total = TotalConfig(route="task", routes={"a": {"a": 1.0}, "b": {"b": 1.0}})
+    scorer.plan = RewardPlan(rewards, total)
+    monkeypatch.setattr(RewardPlan, "shows_images", lambda *_: True)
+    model.error = DeadlineExceeded("the reward made no progress")
+    healthy = {"fields": [{"task": "b"}]} | healthy
+
+    assert rewards_of(score_behind_a_failure(url, model, stalled, healthy)) == [HEALTHY]
+
+
+def test_a_call_that_fails_at_once_spares_the_backlog(url, model, monkeypatch):
+    monkeypatch.setattr(image_budget, "MIN_STALL_S", TEST_TIMEOUT_S)
+    model.error = DeadlineExceeded("this call was unlucky")
+
+    assert rewards_of(score_behind_a_failure(url, model, {}, {})) == [HEALTHY]
 
 
 async def test_an_outage_raises_in_every_call(model):
