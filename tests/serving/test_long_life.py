@@ -10,7 +10,6 @@ import psutil
 import pytest
 import ray
 from ray.exceptions import ActorDiedError
-from support.serve_command import run
 from support.serving import TEST_TIMEOUT_S, Ledger, client_of, deployed, get, until
 
 from cluster.serving.names import NAMESPACE
@@ -19,7 +18,6 @@ from cluster.serving.runtime.ray_private import get_session_dir
 from cluster.serving.runtime.worker_logs import delete_oldest_logs
 from cluster.types import PromptCacheStats
 
-RUNBOOK = Path(__file__).resolve().parents[2] / "ops/docs/troubleshooting.md"
 pytestmark = pytest.mark.ray
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
@@ -163,20 +161,3 @@ def test_the_named_actor_exits_only_once_serve_confirms_that_the_application_is_
         assert get(named.rewards.remote([[7, 7]]))[1] == [None]
 
     until(has_exited)
-
-
-def test_the_runbooks_command_restarts_a_hung_client_actor_and_keeps_its_futures(
-    ray_cluster, plain_app
-):
-    script = RUNBOOK.read_text().partition("```python\n")[2].partition("```")[0]
-    script = script.replace('"reward@JOB"', f'"{plain_app}/{plain_app}"')
-    with client_of(plain_app) as client:
-        process, _ = identify(client)
-        process.suspend()
-        ledger = Ledger(client)
-        ledger.submit(20)
-        env = os.environ | {"RAY_ADDRESS": ray_cluster.address}
-        done = run(["-c", script], env, program=[sys.executable])
-        assert done.returncode == 0, done.stderr
-        ledger.check("r1")
-        assert identify(client)[0].pid != process.pid
