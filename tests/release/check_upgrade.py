@@ -1,4 +1,4 @@
-"""Upgrades a service of the last release under load: `pytest tests/release/check_upgrade.py`.
+"""Both ways to upgrade a service: `pytest tests/release/check_upgrade.py`.
 
 The package is replaced under a standing Ray cluster, as pip replaces it. `Rewards` imports a second
 copy, which stands for another node's. This takes minutes, so pytest does not collect it by default.
@@ -15,7 +15,7 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from support.releases import LAST_RELEASE
+from support.releases import COMMITS
 from support.serve_command import TEST_TIMEOUT_S, ray_node, run, started
 from support.serving import config_file, until
 
@@ -24,28 +24,37 @@ from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http import proxy_errors
 
 ROOT = Path(__file__).resolve().parents[2]
-OLD, OLD_COMMIT = LAST_RELEASE
-NEW = __version__ if __version__ != OLD else f"{OLD}.post1"
+OLD = "0.12.0"
+"""The last release from which there is no upgrade in place."""
+LATER = "99.0.0"
 KEY = "secret"
 POLICY_REASON = "the initial number of replicas"
 NEW_POLICY_REASON = "chosen by the new policy"
+RENAMED = re.compile(r"\b(ScoreRequest|RewardsRequest|BatchResult|Published|Sleep)\b")
 RAY = [sys.executable, "-c", "from ray.scripts.scripts import main; main()"]
+SERVE = [sys.executable, "-c", "from ray.serve.scripts import cli; cli()"]
 TRAINER = [sys.executable, str(Path(__file__).with_name("upgrade_trainer.py"))]
 
 
-def install(site, version):
-    """Replace the package and its metadata in the folder `site`."""
+def install(site, version, suffix=""):
+    """Replace the package and its metadata in the folder `site`.
+
+    A later build has another `suffix` on the classes of its messages and records.
+    """
     shutil.rmtree(site, ignore_errors=True)
     info = site / f"reward_cluster-{version}.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text(f"Name: reward-cluster\nVersion: {version}\n")
     if version == OLD:
-        archive = subprocess.check_output(["git", "archive", OLD_COMMIT, "cluster"], cwd=ROOT)
+        archive = subprocess.check_output(["git", "archive", COMMITS[OLD], "cluster"], cwd=ROOT)
         subprocess.run(["tar", "-x", "-C", site], input=archive, check=True)
         return
     package = shutil.copytree(ROOT / "cluster", site / "cluster")
     edit(package / "__init__.py", f'"{__version__}"', f'"{version}"')
-    edit(package / "serving/autoscaling/policy.py", POLICY_REASON, NEW_POLICY_REASON)
+    if suffix:
+        edit(package / "serving/autoscaling/policy.py", POLICY_REASON, NEW_POLICY_REASON)
+        for file in (package / "serving").rglob("*.py"):
+            file.write_text(RENAMED.sub(rf"\g<0>{suffix}", file.read_text()))
 
 
 def edit(file, old, new):
@@ -59,14 +68,16 @@ class Service:
 
     def __init__(self, folder, env, node):
         port = free_port()
+        self.folder = folder
         self.env = env
+        self.trainer_env = env | {"PYTHONPATH": str(folder / "trainer")}
         self.node = node
         self.url = f"http://127.0.0.1:{port}"
         self.recording = folder / "recording"
         other_node = {"env_vars": {"PYTHONPATH": str(folder / "other")}}
         changes = {
             "http_options.port": port,
-            "args.engine": {"device": "cpu"},
+            "args.engine": {"device": "cpu", "numerics": "reference"},  # It compiles no kernel.
             "args.scheduler.dedupe_s": 0,
             "args.rewards": {
                 "model": {"model": True},
@@ -74,30 +85,48 @@ class Service:
             },
             "Replica.user_config": {"model": "tiny"},
         }
-        released = folder / "released.yaml"  # A user keeps the config of the last release.
-        show = ["git", "show", f"{OLD_COMMIT}:serve_config.yaml"]
+        released = folder / "released.yaml"  # A user keeps the config of that release.
+        show = ["git", "show", f"{COMMITS[OLD]}:serve_config.yaml"]
         released.write_bytes(subprocess.check_output(show, cwd=ROOT))
         self.config = config_file(folder, changes, released)
         block = {"name": "Rewards", "ray_actor_options": {"num_cpus": 0, "runtime_env": other_node}}
         edit(self.config, "  deployments:\n", f"  deployments:\n  - {json.dumps(block)}\n")
 
+    def start(self):
+        return self.deploy(f"--api-key={KEY}", f"--recording.folder={self.recording}")
+
     def deploy(self, *flags):
         done = run(["serve", self.config, "--non-blocking", *flags], self.env)
         assert done.returncode == 0, done.stdout + done.stderr
+        assert "Traceback" not in done.stdout + done.stderr
         print(done.stdout)
         return done.stdout
+
+    def install(self, version, suffix="", sites=("head", "other")):
+        for site in sites:
+            install(self.folder / site, version, suffix)
+
+    def act(self, action):
+        """Run an action of the trainer, and return the result of each route that it has called."""
+        done = run([action, self.url, KEY], self.trainer_env, program=TRAINER)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return dict(list_calls(done.stdout))
+
+    def post(self, path):
+        headers = {"Authorization": f"Bearer {KEY}"}
+        httpx.post(self.url + path, headers=headers, timeout=TEST_TIMEOUT_S).raise_for_status()
 
     def get(self, path, key=KEY):
         headers = {"Authorization": f"Bearer {key}"}
         return httpx.get(self.url + path, headers=headers, timeout=TEST_TIMEOUT_S)
 
-    def list_pids(self):
-        """Return the process ids of the replicas and the client actors."""
+    def list_pids(self, names="ServeReplica|RewardClient|ServiceClient"):
+        """Return the process ids of the replicas and the client actors, or of other actors."""
         processes = psutil.Process(self.node.pid).children(recursive=True)
         titles = {
             each.pid: " ".join(each.as_dict(["cmdline"])["cmdline"] or ()) for each in processes
         }
-        own = re.compile("ray::(ServeReplica|RewardClient|ServiceClient)")
+        own = re.compile(f"ray::({names})")
         return {pid for pid, title in titles.items() if own.match(title)}
 
     def count_samples(self):
@@ -120,13 +149,13 @@ class Service:
             for file in sorted(folder.glob("step-*.jsonl"))[:-1]
         }
 
-    def list_versions(self, client_site):
+    def list_versions(self):
         """Return the version in `status` over Ray, over HTTP, and with only the client."""
         status = "status", "--once", "--interval=0.1"
         # The environment's own metadata would make this count as the service's distribution.
         code = "import cluster.installation as i; i.is_client_only = lambda: True"
         code += "; from cluster.cli import main; main()"
-        env = self.env | {"PYTHONPATH": str(client_site)}
+        env = self.trainer_env
         outputs = [
             run(status, env),
             run([*status, "--url", self.url, "--api-key", KEY], env),
@@ -138,26 +167,28 @@ class Service:
 
 
 @pytest.fixture
-def service(lone_env, tmp_path, monkeypatch):
+def service(lone_env, tmp_path, monkeypatch, release):
     monkeypatch.chdir(tmp_path)  # Python would find the package in the repository's root.
     for site in ("head", "other", "trainer"):
-        install(tmp_path / site, OLD)
-    install(tmp_path / "client", NEW)
+        install(tmp_path / site, release)
+    port, dashboard, agent = (free_port() for _ in range(3))
     env = lone_env | {
         "PYTHONPATH": str(tmp_path / "head"),
         "FORK_SERVERS": "",  # They have imported the repository's package.
         "RAY_AUTH_MODE": "token",
+        "RAY_DASHBOARD_ADDRESS": f"http://127.0.0.1:{dashboard}",
+        "TMPDIR": lone_env["RAY_TMPDIR"],  # The dashboard's socket needs a short path.
         "RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH": f"{proxy_errors.__name__}:middlewares",
     }
     run(["get-auth-token", "--generate"], env, program=RAY).check_returncode()
-    port = free_port()
-    start = f"start --head --block --port={port} --include-dashboard=false --num-cpus=4"
+    start = f"""start --head --block --port={port} --num-cpus=4 --object-store-memory={2**28}
+        --dashboard-port={dashboard} --dashboard-agent-listen-port={agent}"""
     with ray_node(start.split(), env, tmp_path / "ray.log", RAY) as node:
         yield Service(tmp_path, env | {"RAY_ADDRESS": f"127.0.0.1:{port}"}, node)
 
 
-def list_calls(trainer):
-    return [json.loads(line) for line in re.findall(r"^CALL (.*)\n", trainer.log, re.M)]
+def list_calls(output):
+    return [json.loads(line) for line in re.findall(r"^CALL (.*)\n", output, re.M)]
 
 
 def wait_for_calls(trainer, n):
@@ -165,57 +196,111 @@ def wait_for_calls(trainer, n):
 
     def count():
         assert trainer.poll() is None, trainer.log
-        return Counter(route for route, _ in list_calls(trainer))
+        return Counter(route for route, _ in list_calls(trainer.log))
 
     target = count() + Counter(http=n, ray=n, handle=n)
     until(lambda: count() >= target)
 
 
-def test_deploying_again_runs_the_new_release_and_loses_nothing(service, tmp_path):
-    service.deploy(f"--api-key={KEY}", f"--recording.folder={service.recording}")
-    env = service.env | {"PYTHONPATH": str(tmp_path / "trainer")}
+@pytest.mark.parametrize("release", [OLD])
+def test_a_service_of_0_12_is_stopped_upgraded_and_started(service):
+    service.start()
+    checkpoint = service.get("/v1/model").json()["revision"]
+    before = service.act("leave_traces")
+    assert service.get("/v1/model").json()["revision"] == "published"
+    until(lambda: len(service.count_samples()) >= 3)
+    history = service.count_samples()
+    replicas = service.list_pids("ServeReplica")
+    old_pids = service.list_pids("ServeReplica|RewardClient|ServiceClient|Owner")
+
+    service.install(__version__, sites=("head", "other", "trainer"))
+    refused = run(["serve", service.config, "--non-blocking"], service.env)
+    assert refused.returncode == 2
+    assert re.search(r"runs an earlier release.* stop it with `serve shutdown`", refused.stderr)
+    status = run(["status", "--once"], service.env)
+    assert "stop the service, upgrade it" in status.stderr
+    assert "Traceback" not in refused.stdout + refused.stderr + status.stderr
+    for route, error in service.act("score_once").items():
+        both_releases = f"runs reward-cluster {OLD} .* has reward-cluster {__version__}"
+        assert re.match(f"ConfigError.*{both_releases}.* stop the service", str(error)), route
+
+    edit(service.config, "  deployments:\n", "  runtime_env: {env_vars: {A: b}}\n  deployments:\n")
+    run(["deploy", service.config], service.env, program=SERVE).check_returncode()
+    until(lambda: "runs an earlier release" in " ".join(read_serve_status(service).split()))
+    assert service.list_pids("ServeReplica") == replicas
+    assert service.get("/is_sleeping").json()["is_sleeping"]
+
+    stopped = run(["shutdown", "--yes"], service.env, program=SERVE)
+    assert "Sent shutdown request" in stopped.stdout, stopped
+    until(lambda: not service.list_pids("ServeReplica|ServeController"))
+    assert "this command is" not in service.start()
+    assert not service.get("/is_sleeping").json()["is_sleeping"]
+    assert service.get("/v1/model").json()["revision"] == checkpoint
+    assert service.act("score_once") == before
+    assert {type(reward) for rewards in before.values() for reward in rewards} == {float}
+    assert history.items() <= service.count_samples().items()
+    until(lambda: service.list_pids(".").isdisjoint(old_pids))
+
+    service.act("publish")  # The name of the version is free again.
+    assert service.get("/v1/model").json()["revision"] == "published"
+
+
+def read_serve_status(service):
+    return run(["status"], service.env, program=SERVE).stdout
+
+
+@pytest.mark.parametrize("release", [__version__])
+def test_deploying_again_runs_a_later_build_and_loses_nothing(service, tmp_path):
+    service.start()
+    service.act("publish")
+    words = ["train", service.url, KEY]
     log = tmp_path / "trainer.log"
-    with started([service.url, KEY], env, log, says="CALL", program=TRAINER) as trainer:
+    with started(words, service.trainer_env, log, says="CALL", program=TRAINER) as trainer:
         wait_for_calls(trainer, 16)
         until(service.read_recording)
-        assert service.list_versions(tmp_path / "client") == [OLD] * 3
         old_pids = service.list_pids()
-        assert len(old_pids) == 6
 
-        install(tmp_path / "head", NEW)
+        service.install(LATER, suffix="2", sites=["head"])
         output = service.deploy()
         assert "is not upgraded, because its nodes have different releases" in output
-        assert (
-            f"this command is reward-cluster {NEW}, but application 'reward' runs {OLD}" in output
-        )
-        assert service.list_pids() == old_pids
+        assert f"is reward-cluster {LATER}, but application 'reward' runs {__version__}" in output
+        assert service.list_pids() >= old_pids
 
-        install(tmp_path / "other", NEW)
+        service.install(LATER, suffix="2", sites=["other"])
         history = service.count_samples()
         recorded = service.read_recording()
         files = service.list_recorded_files()
         output = service.deploy()
-        assert f"to replace {OLD} with the installed {NEW}" in output
+        assert f"to replace {__version__} with the installed {LATER}" in output
         assert "this command is" not in output
-        assert re.search(f"helper modules of {OLD} .*HTTP proxy.* `serve shutdown`", output)
+        assert re.search(f"helper modules of {__version__} .*HTTP proxy.* `serve shutdown`", output)
         wait_for_calls(trainer, 16)
         until(lambda: service.list_pids().isdisjoint(old_pids))
         files |= service.list_recorded_files()
         until(lambda: service.list_recorded_files() > files)
-        assert service.list_versions(tmp_path / "client") == [NEW] * 3
-        assert service.get("/openapi.json").json()["info"]["version"] == NEW
+        assert service.list_versions() == [LATER] * 3
+        assert service.get("/openapi.json").json()["info"]["version"] == LATER
         assert service.get("/v1/status").json()["autoscaling"]["reason"] == NEW_POLICY_REASON
         assert service.get("/v1/status", "wrong").status_code == 401
 
         new_pids = service.list_pids()
-        install(tmp_path / "head", NEW)  # A launch script may install the same release each time.
+        service.install(LATER, suffix="2")  # A launch script may install it each time.
         assert "Restarting" not in service.deploy()
         wait_for_calls(trainer, 4)
         assert service.list_pids() == new_pids
+
+        service.post("/sleep")  # The trainer's calls now wait in the processes that are replaced.
+        service.install(f"{LATER}.post1", suffix="3")
+        assert "Restarting" in service.deploy()
+        assert service.get("/is_sleeping").json()["is_sleeping"]
+        service.post("/wake_up")
+        wait_for_calls(trainer, 4)
+        until(lambda: service.list_pids().isdisjoint(new_pids))
+        assert service.get("/v1/model").json()["revision"] == "published"
         (tmp_path / "stop").touch()
         assert trainer.wait(TEST_TIMEOUT_S) == 0
 
-    calls = list_calls(trainer)
+    calls = list_calls(trainer.log)
     rewards = calls[0][1]
     assert {type(reward) for reward in rewards} == {float}
     assert [call for call in calls if call[1] != rewards] == []
@@ -224,3 +309,4 @@ def test_deploying_again_runs_the_new_release_and_loses_nothing(service, tmp_pat
     assert len({key[:2] for key in history}) == 2
     assert history.items() < samples.items()
     assert recorded.items() < service.read_recording().items()
+    service.act("publish")  # The actor that holds the weights still runs the first build.
