@@ -6,10 +6,11 @@ They are JSON, because an upgrade in place hands them to a release whose classes
 from __future__ import annotations
 
 import json
-from functools import cache
+from functools import cache, reduce
+from operator import getitem
 from typing import Any, Generic, TypeVar
 
-from pydantic import TypeAdapter
+from pydantic import TypeAdapter, ValidationError
 
 from cluster.errors import InvalidInput, NotReady
 from cluster.rewards.plan import NO_MODEL_MESSAGE
@@ -63,7 +64,7 @@ class AppRecord(Generic[T]):
         record = json.loads(stored)
         if record["created_at_ms"] != self.get_created_at_ms():
             return None
-        value: T = _get_adapter(self._kind).validate_python(record["value"])
+        value: T = _parse(self._kind, record["value"])
         return value
 
     def get_created_at_ms(self) -> int:
@@ -82,6 +83,22 @@ class AppRecord(Generic[T]):
                     "start it with `reward-cluster serve`"
                 )
         return self._created_at_ms
+
+
+def _parse(kind: Any, plain: Any) -> Any:
+    """Build a `kind` without the settings that only the writer's release has.
+
+    Config classes reject unknown keys, and pydantic can override that only from 2.12 on.
+    """
+    adapter = _get_adapter(kind)
+    try:
+        return adapter.validate_python(plain)
+    except ValidationError as error:
+        for problem in error.errors():
+            if problem["type"] == "unexpected_keyword_argument":
+                *path, key = problem["loc"]
+                del reduce(getitem, path, plain)[key]
+    return adapter.validate_python(plain)
 
 
 @cache

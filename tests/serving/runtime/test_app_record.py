@@ -75,6 +75,18 @@ def test_every_record_is_json_without_a_class_path(store):
     assert not [value for value in store.values() if "cluster" in str(json.loads(value))]
 
 
+def test_a_record_of_a_release_with_more_settings_is_read(store):
+    """Both releases run during an upgrade in place, and a rollback keeps the records."""
+    SleepRecord("app").write(SLEEP)
+    [(key, stored)] = store.items()
+    record = json.loads(stored)
+    record["value"]["served"]["engine"]["new_setting"] = 1
+    record["value"]["served"]["info"]["new_field"] = 2
+    store[key] = json.dumps(record).encode()
+
+    assert SleepRecord("app").read() == SLEEP
+
+
 def test_a_new_application_reads_nothing_that_a_deleted_one_has_left(store, monkeypatch):
     SleepRecord("app").write(SLEEP)
     for key in ("sleep/app", "weights/app", "faulty-replicas/app/#r"):
