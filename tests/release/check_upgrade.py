@@ -224,9 +224,11 @@ def test_a_service_of_0_12_is_stopped_upgraded_and_started(service):
         both_releases = f"runs reward-cluster {OLD} .* has reward-cluster {__version__}"
         assert re.match(f"ConfigError.*{both_releases}.* stop the service", str(error)), route
 
+    assert "RUNNING" in read_serve_status(service)  # `serve shutdown` reads the same details.
     edit(service.config, "  deployments:\n", "  runtime_env: {env_vars: {A: b}}\n  deployments:\n")
     run(["deploy", service.config], service.env, program=SERVE).check_returncode()
     until(lambda: "runs an earlier release" in " ".join(read_serve_status(service).split()))
+    assert "earlier release" in run(["serve", service.config, "--non-blocking"], service.env).stderr
     assert service.list_pids("ServeReplica") == replicas
     assert service.get("/is_sleeping").json()["is_sleeping"]
 

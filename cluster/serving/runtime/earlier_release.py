@@ -6,18 +6,17 @@ checkpoint instead of the published weights. Stopping the service discards those
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+import ray
 
 from cluster import __version__
 from cluster.errors import ConfigError
-from cluster.serving.names import STOP_COMMAND
-from cluster.serving.runtime.ray_private import list_app_details
+from cluster.serving.names import BATCHER, STOP_COMMAND
+from cluster.serving.runtime.ray_private import list_app_details, list_serve_actors
 from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.versions import find_oldest
 
 FIRST_UPGRADABLE = "0.13.0"
-_EARLIER_ROUTER = "cluster.serving.replica.router:RosterRouter"
+_EARLIER_ROUTER = b"cluster.serving.replica.router:RosterRouter"
 
 
 def is_upgradable(release: str) -> bool:
@@ -28,23 +27,28 @@ def is_upgradable(release: str) -> bool:
 def refuse_earlier_services() -> None:
     """Raise ConfigError if the connected cluster has an application of such a release.
 
-    That includes one with another name, because `serve.status()` fails beside it.
+    That includes one with another name, because Serve's API may import its router.
     """
     with guard_serve_call():
-        running = list_app_details()
-    for name, details in running.items():
-        if any(map(_has_earlier_router, details["deployments"].values())):
-            raise ConfigError(
-                f"application {name!r} on this Ray cluster runs an earlier release of "
-                f"reward-cluster, which {__version__} can neither upgrade in place nor run beside. "
-                f"Nothing was changed. Between training runs, stop it with {STOP_COMMAND}, install "
-                "this release on every node and for every trainer, and deploy again with all keys "
-                "and flags"
-            )
+        name = next(filter(_has_earlier_router, list_app_details()), None)
+    if name is not None:
+        raise ConfigError(
+            f"application {name!r} on this Ray cluster runs an earlier release of "
+            f"reward-cluster, which {__version__} can neither upgrade in place nor run beside. "
+            f"Nothing was changed. Between training runs, stop it with {STOP_COMMAND}, install "
+            "this release on every node and for every trainer, and deploy again with all keys "
+            "and flags"
+        )
 
 
-def _has_earlier_router(deployment: Mapping[str, Any]) -> bool:
-    """Serve's config tells the release even while no replica responds."""
-    config = deployment["deployment_config"]["request_router_config"]
-    router: str = config["request_router_class"]
-    return router == _EARLIER_ROUTER
+def _has_earlier_router(app: str) -> bool:
+    """Serve's config tells the release even while no replica responds.
+
+    The application's details omit its deployments while a new config is built, or has failed to.
+    """
+    controller = dict(list_serve_actors())["controller"]
+    try:
+        serialized: bytes = ray.get(controller.get_deployment_info.remote(BATCHER, app))
+    except KeyError:  # It is no reward service.
+        return False
+    return _EARLIER_ROUTER in serialized  # Parsing it may import the router.
