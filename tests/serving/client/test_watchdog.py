@@ -9,11 +9,10 @@ from contextlib import contextmanager, suppress
 
 import psutil
 import pytest
-import ray
 from support.processes import frozen, pid
-from support.serving import TEST_TIMEOUT_S, Ledger, client_of, expected, get, until
+from support.serving import TEST_TIMEOUT_S, Ledger, client_of, until
+from support.watchdog import watch_closely
 
-from cluster import rewards_of
 from cluster.serving.client.watchdog import MAX_BLOCKED_CHECKS, start_watchdog
 
 INTERVAL_S = 0.002
@@ -121,18 +120,6 @@ def test_the_watchdog_ends_with_a_killed_actor():
         assert "event loop" not in shell.stderr.read()
 
 
-def watch_closely(client):
-    """Give a client actor a second watchdog, with a twentieth of the limits."""
-
-    def start(actor):
-        actor.loop.call_soon_threadsafe(start_watchdog, 0.05)
-
-    get(client.__ray_call__.remote(start))
-    process = psutil.Process(pid(client))
-    until(lambda: len(process.children()) == 2)
-    return process
-
-
 @pytest.mark.ray
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["blocked", "stopped"])
@@ -151,27 +138,3 @@ def test_the_futures_of_a_hung_actor_get_their_rewards(plain_app, fault):
 
         ledger.check("r1")
         assert pid(client) != process.pid
-
-
-@pytest.mark.ray
-@pytest.mark.slow
-def test_an_actor_with_100_000_pending_futures_lives(plain_app, encoder):
-    def count_pending():
-        return ray.get(
-            client.__ray_call__.remote(lambda actor: actor.target._n_calls), timeout=1200
-        )
-
-    n_futures = 100_000
-    with client_of(plain_app) as client:
-        process = watch_closely(client)
-        get(client.sleep.remote())
-        try:
-            futures = [client.score.remote([[7, 8]]) for _ in range(n_futures)]
-            until(lambda: count_pending() == n_futures)
-        finally:
-            ray.get(client.wake.remote(), timeout=1200)
-        rewards = [rewards_of(results) for results in ray.get(futures, timeout=1200)]
-
-        assert rewards == [expected(encoder, [[7, 8]])] * n_futures
-        assert pid(client) == process.pid
-        assert len(process.children()) == 2
