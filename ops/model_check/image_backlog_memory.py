@@ -30,6 +30,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("model", help="a Qwen reward model that sees images; a tiny one will do")
     parser.add_argument("--samples", type=int, nargs="+", default=[480, 4800])
+    parser.add_argument("--http", action="store_true", help="send over HTTP instead of Ray")
     args = parser.parse_args()
     engine = {"model": args.model, "device": "cpu", "dtype": "float32", "images": True}
     settings = {
@@ -40,21 +41,26 @@ def main() -> None:
     with local_service(parse_config(ClusterConfig, settings), http_port=port):
         actor = connect(APP)
         ray.get(actor.ready.remote())
-        [ingress] = [p for p in psutil.Process().children(True) if ":Ingress" in p.cmdline()[0]]
-        ways = [
-            (HookService(app=APP), "client actor", find_pid(actor)),
-            (HookService(f"http://127.0.0.1:{port}"), "Ingress", ingress.pid),
-        ]
-        for hook, name, pid in ways:
-            rewards_of(hook.score(make_samples(GROUP_SIZE)))
-            memory = PeakMemory({name: pid, "batcher": find_pid(find_batcher())})
-            memory.sample()
-            memory.report("before")
-            memory.start()
-            for n_samples in args.samples:
-                rewards = asyncio.run(score_step(hook, actor, make_samples(n_samples)))
-                memory.report(f"peak with {len(rewards):,} rewards")
-            memory.stopped.set()
+        if args.http:
+            hook = HookService(f"http://127.0.0.1:{port}")
+            pids = {"Ingress": find_ingress_pid()}
+        else:
+            hook = HookService(app=APP)
+            pids = {"client actor": find_pid(actor)}
+        rewards_of(hook.score(make_samples(GROUP_SIZE)))
+        memory = PeakMemory(pids | {"batcher": find_pid(find_batcher())})
+        memory.sample()
+        memory.report("before")
+        memory.start()
+        for n_samples in args.samples:
+            rewards = asyncio.run(score_step(hook, actor, make_samples(n_samples)))
+            memory.report(f"peak with {len(rewards):,} rewards")
+        memory.stopped.set()
+
+
+def find_ingress_pid() -> int:
+    processes = psutil.Process().children(recursive=True)
+    return int(next(each.pid for each in processes if ":Ingress" in "".join(each.cmdline())))
 
 
 async def score_step(hook: HookService, actor: Any, samples: list[Any]) -> list[Any]:

@@ -116,7 +116,7 @@ def wait_for_full_queue(batcher: Any) -> int:
     while True:
         time.sleep(SETTLE_S)
         n_queued: int = batcher.state.remote().result().queued_items
-        if n_queued == n_before:
+        if 0 < n_queued == n_before:
             return n_queued
         n_before = n_queued
 
