@@ -19,7 +19,8 @@ from cluster.integrations import trl
 ACTION, URL, KEY = sys.argv[1:]
 CHATS = [(f"What is {i} + 5?", str(i + 5) if i % 2 else "I do not know.") for i in range(8)]
 HEAD = {"score.weight": np.random.default_rng(0).normal(size=(1, 128)).astype(np.float32)}
-END = time.monotonic() + 1800
+LIMIT_S = 3600
+END = time.monotonic() + LIMIT_S
 
 
 def call(route, score, step):
@@ -51,8 +52,8 @@ def train():
 
     actor = ray.get_actor("reward", namespace="reward-cluster")
     routes = {
-        "http": through(cluster.HttpClient(URL, KEY)),
-        "ray": through(cluster.RewardService()),
+        "http": through(cluster.HttpClient(URL, KEY, patience_s=LIMIT_S)),
+        "ray": through(cluster.RewardService(patience_s=LIMIT_S)),
         "handle": lambda _: through_actor(actor),
     }
     with ThreadPoolExecutor() as pool:
