@@ -6,6 +6,7 @@ copy, which stands for another node's. This takes minutes, so pytest does not co
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -16,7 +17,7 @@ import httpx
 import psutil
 import pytest
 from support.releases import COMMITS
-from support.serve_command import TEST_TIMEOUT_S, ray_node, run, started
+from support.serve_command import TEST_TIMEOUT_S, python, ray_node, run, started
 from support.serving import config_file, until
 
 from cluster import __version__
@@ -216,7 +217,7 @@ def test_a_service_of_0_12_is_stopped_upgraded_and_started(service):
     service.install(__version__, sites=("head", "other", "trainer"))
     refused = run(["serve", service.config, "--non-blocking"], service.env)
     assert refused.returncode == 2
-    assert re.search(r"runs an earlier release.* stop it with `serve shutdown`", refused.stderr)
+    [stop] = re.findall(r"runs an earlier release.* stop Serve with `python (.*?)`", refused.stderr)
     status = run(["status", "--once"], service.env)
     assert "stop the service, upgrade it" in status.stderr
     assert "Traceback" not in refused.stdout + refused.stderr + status.stderr
@@ -224,7 +225,6 @@ def test_a_service_of_0_12_is_stopped_upgraded_and_started(service):
         both_releases = f"runs reward-cluster {OLD} .* has reward-cluster {__version__}"
         assert re.match(f"ConfigError.*{both_releases}.* stop the service", str(error)), route
 
-    assert "RUNNING" in read_serve_status(service)  # `serve shutdown` reads the same details.
     edit(service.config, "  deployments:\n", "  runtime_env: {env_vars: {A: b}}\n  deployments:\n")
     run(["deploy", service.config], service.env, program=SERVE).check_returncode()
     until(lambda: "runs an earlier release" in " ".join(read_serve_status(service).split()))
@@ -232,8 +232,7 @@ def test_a_service_of_0_12_is_stopped_upgraded_and_started(service):
     assert service.list_pids("ServeReplica") == replicas
     assert service.get("/is_sleeping").json()["is_sleeping"]
 
-    stopped = run(["shutdown", "--yes"], service.env, program=SERVE)
-    assert "Sent shutdown request" in stopped.stdout, stopped
+    python(*shlex.split(stop), env=service.env)
     until(lambda: not service.list_pids("ServeReplica|ServeController"))
     assert "this command is" not in service.start()
     assert not service.get("/is_sleeping").json()["is_sleeping"]

@@ -10,7 +10,7 @@ import ray
 
 from cluster import __version__
 from cluster.errors import ConfigError
-from cluster.serving.names import BATCHER, STOP_COMMAND
+from cluster.serving.names import BATCHER
 from cluster.serving.runtime.ray_private import list_app_details, list_serve_actors
 from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.versions import find_oldest
@@ -32,12 +32,15 @@ def refuse_earlier_services() -> None:
     with guard_serve_call():
         name = next(filter(_has_earlier_router, list_app_details()), None)
     if name is not None:
+        address = ray.get_runtime_context().gcs_address
+        # Ray's `serve shutdown` would import the router too, and fail.
+        stop = f"python -c \"import ray.serve; ray.init('{address}'); ray.serve.shutdown()\""
         raise ConfigError(
             f"application {name!r} on this Ray cluster runs an earlier release of "
             f"reward-cluster, which {__version__} can neither upgrade in place nor run beside. "
-            f"Nothing was changed. Between training runs, stop it with {STOP_COMMAND}, install "
-            "this release on every node and for every trainer, and deploy again with all keys "
-            "and flags"
+            f"Nothing was changed. Between training runs, stop Serve with `{stop}` "
+            "(or Ctrl-C, if `reward-cluster serve` started Ray), install this release on every "
+            "node and for every trainer, and deploy again with all keys and flags"
         )
 
 
