@@ -279,6 +279,11 @@ INVALID_RESPONSES = [
     (httpx.Response(404, text="Path not found"), NotReady, "no /v1/score.* route_prefix"),
     (httpx.Response(404, json={"error": {"message": "why"}}), NotReady, "no /v1/score: why"),
     (httpx.Response(401, json={}), errors.Unauthorized, "not authorized; pass the service's API"),
+    (
+        httpx.Response(401, json={"error": {"code": "unauthorized", "message": "set a key"}}),
+        errors.Unauthorized,
+        ": set a key$",
+    ),
     (httpx.Response(400, json={"error": {"code": ["x"], "message": 3}}), errors.RewardError, "3"),
     *((httpx.Response(200, text=text), NotReady, NOT_A_SERVICE) for text in INVALID_BODIES),
     *(
