@@ -11,7 +11,7 @@ import ray
 from cluster import __version__
 from cluster.errors import ConfigError
 from cluster.serving.names import BATCHER
-from cluster.serving.runtime.ray_private import list_app_details, list_serve_actors
+from cluster.serving.runtime.ray_private import fetch_deployment_bytes, list_app_details
 from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.versions import find_oldest
 
@@ -49,9 +49,4 @@ def _has_earlier_router(app: str) -> bool:
 
     The application's details omit its deployments while a new config is built, or has failed to.
     """
-    controller = dict(list_serve_actors())["controller"]
-    try:
-        serialized: bytes = ray.get(controller.get_deployment_info.remote(BATCHER, app))
-    except KeyError:  # It is no reward service.
-        return False
-    return _EARLIER_ROUTER in serialized  # Parsing it may import the router.
+    return _EARLIER_ROUTER in fetch_deployment_bytes(app, BATCHER)  # Parsing may import the router.
