@@ -8,7 +8,7 @@ from pkgutil import resolve_name
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-HAVE_SUBSTITUTES = ("ray_private.py", "ray_patches.py")
+HAVE_SUBSTITUTES = ("ray_private.py", "ray_patches.py", "ray_metrics_port.py")
 KNOWN = Path(__file__).with_name("ray_names.txt")
 """ops/environments.py checks these names against the Ray version of each environment."""
 
