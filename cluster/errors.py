@@ -259,7 +259,9 @@ def all_error_classes() -> list[type[RewardError]]:
     """Return `RewardError` and all its subclasses, for metric labels and the OpenAPI schema."""
     classes: list[type[RewardError]] = [RewardError]
     for cls in classes:
-        classes.extend(sub for sub in cls.__subclasses__() if sub not in classes)
+        # Ray derives a class from each error that a task raises.
+        own = [sub for sub in cls.__subclasses__() if sub.__module__ != "ray.exceptions"]
+        classes.extend(sub for sub in own if sub not in classes)
     return classes
 
 

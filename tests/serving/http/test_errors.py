@@ -35,10 +35,10 @@ REQUESTS = [
 AT_THE_NATIVE_PATH = ("vllm", "/v1/score", {"text_1": "a", "text_2": "b"}, "openai")
 
 
-def assert_error(response, error, dialect, form):
+def assert_error(response, error, dialect, form, **details):
     overrides = {} if error is errors.EmptyInput else STATUSES.get(dialect, {})
     status = overrides.get(error.http_status, error.http_status)
-    native = {"code": error.code, "message": ANY, "item": None}
+    native = {"code": error.code, "message": ANY, "item": None, **details}
     openai = {"code": status, "message": ANY, "type": ANY, "param": ANY}
     forms = {
         "native": {"error": native, "request_id": ANY},
@@ -88,7 +88,7 @@ class TestAnUnparsedRequestGetsTheErrorFormatOfItsPath:
         client = TestClient(app, "http://localhost/reward", root_path="/reward")
         assert_error(client.post(path, json=body), errors.Unauthorized, dialect, form)
         client.headers["Authorization"] = "Bearer key"
-        assert_error(client.post(path, json=body), errors.TooLong, dialect, form)
+        assert_error(client.post(path, json=body), errors.TooLong, dialect, form, kind="body_too_large")
         assert_error(client.post(path, content=b"{"), errors.InvalidInput, dialect, form)
 
     def test_by_serves_proxy_when_the_ingress_has_died(self, dialect, path, body, form):

@@ -61,7 +61,7 @@ async def test_a_flush_waits_for_the_report_under_way_and_sends_the_rest(monkeyp
     async def send(report):
         is_sending.set()
         await may_arrive.wait()
-        arrived.extend(each.step for each in report.list_steps())
+        arrived.extend(each.step for each in report.steps)
 
     stats = reporter.RewardStatsReporter(send)
     stats.record(CallOptions(step=1), [("Q", "A")], [score(0.0)])
