@@ -27,9 +27,7 @@ class Service:
         self.is_open = asyncio.Event()
         if is_open:
             self.is_open.set()
-        self.merger = CallMerger(
-            self.alone, self.merged, lambda *_: True, http_transport.MAX_HOLD_S
-        )
+        self.merger = CallMerger(self.alone, self.merged, http_transport.MAX_HOLD_S)
 
     def call(self, *numbers, **options):
         options = CallOptions.create(len(numbers), **options)

@@ -88,7 +88,8 @@ class TestAnUnparsedRequestGetsTheErrorFormatOfItsPath:
         client = TestClient(app, "http://localhost/reward", root_path="/reward")
         assert_error(client.post(path, json=body), errors.Unauthorized, dialect, form)
         client.headers["Authorization"] = "Bearer key"
-        assert_error(client.post(path, json=body), errors.TooLong, dialect, form, kind="body_too_large")
+        response = client.post(path, json=body)
+        assert_error(response, errors.TooLong, dialect, form, kind="body_too_large")
         assert_error(client.post(path, content=b"{"), errors.InvalidInput, dialect, form)
 
     def test_by_serves_proxy_when_the_ingress_has_died(self, dialect, path, body, form):
