@@ -70,7 +70,7 @@ def describe_model(
 
 
 def describe_adapters(base: ModelInfo, adapters: Mapping[str, ModelInfo]) -> ModelInfo:
-    """Add the revisions, execution plans and fallbacks of `adapters` to the description `base`."""
+    """Add the revisions, heads, execution plans and fallbacks of `adapters` to `base`."""
     if base.headless:  # A base model without a head never runs by itself.
         first, *others = adapters.values()
         common = [text for text in first.fallbacks if all(text in o.fallbacks for o in others)]
@@ -90,5 +90,6 @@ def describe_adapters(base: ModelInfo, adapters: Mapping[str, ModelInfo]) -> Mod
         base,
         adapters={name: adapter.revision for name, adapter in adapters.items()},
         adapter_plans={name: adapter.execution_plan for name, adapter in adapters.items()},
+        adapter_heads={name: adapter.head_settings for name, adapter in adapters.items()},
         fallbacks=(*base.fallbacks, *own),
     )

@@ -63,8 +63,8 @@ class ScorerIdentity:
     def from_info(cls, info: ModelInfo, adapter: str = "") -> Self:
         """Return the identity of a loaded model, or of one of its adapters."""
         model, revision = info.source(adapter)
-        version = info.scoring_version
-        return cls(model, revision, info.numerics, version, info.encoder, info.head_settings)
+        head = info.get_head_settings(adapter)
+        return cls(model, revision, info.numerics, info.scoring_version, info.encoder, head)
 
     def with_components(self, components: Mapping[str, Component]) -> Self:
         """Return this identity with the models of those `components` that it does not have yet."""

@@ -94,13 +94,14 @@ class Source(NamedTuple):
     @classmethod
     def of(cls, info: ModelInfo, adapter: str = "") -> Source:
         """Return the source of a loaded model's rewards, or of those of one of its adapters."""
-        return cls(*info.source(adapter), info.numerics, *_describe_setup(info))
+        head = info.get_head_settings(adapter)
+        return cls(*info.source(adapter), info.numerics, *_describe_setup(info), head)
 
 
-def _describe_setup(info: ModelInfo) -> tuple[str, str, str]:
+def _describe_setup(info: ModelInfo) -> tuple[str, str]:
     """Return the fields of `Source` that a model shares with its adapters."""
     arithmetic = f"{info.hardware} {info.compute_dtype} {info.forward}"
-    return arithmetic, info.encoder, info.head_settings
+    return arithmetic, info.encoder
 
 
 class Parts(NamedTuple):
@@ -198,7 +199,7 @@ class BatchResult:
         cls, scores: Sequence[Score | RewardError], load: str = "", info: ModelInfo | None = None
     ) -> BatchResult:
         """Pack the scores and errors that a backend with the model `info` returned into arrays."""
-        setup = _describe_setup(info) if info else ()
+        setup = _describe_setup(info) if info else ("", "")
         return cls.from_items([_to_item_result(score, setup) for score in scores], load)
 
     def to_items(self) -> list[ItemResult | RewardError]:
@@ -256,9 +257,9 @@ def _count_leading_pads(parts: Parts, encoding: Encoding) -> Parts:
     return parts._replace(steps=tuple(steps))
 
 
-def _to_item_result(score: Score | RewardError, setup: tuple[str, ...]) -> ItemResult | RewardError:
+def _to_item_result(score: Score | RewardError, setup: tuple[str, str]) -> ItemResult | RewardError:
     if isinstance(score, RewardError):
         return score
-    source = Source(score.model, score.revision, score.numerics, *setup)
+    source = Source(score.model, score.revision, score.numerics, *setup, score.head_settings)
     parts = Parts(score.objectives, score.steps) if score.objectives or score.steps else None
     return ItemResult(score.reward, score.queue_s, score.forward_s, source, parts=parts)

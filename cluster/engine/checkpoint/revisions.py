@@ -6,7 +6,11 @@ import hashlib
 from pathlib import Path
 
 from cluster.config import EngineConfig, split_revision
-from cluster.engine.checkpoint.head_detection import find_head_files, find_value_head_file
+from cluster.engine.checkpoint.head_detection import (
+    find_head_files,
+    find_value_head_file,
+    has_own_head,
+)
 from cluster.engine.checkpoint.model_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
@@ -55,13 +59,15 @@ def compute_revision(config: EngineConfig, commit: str | None = None) -> str:
     return append_quantization(config, revision)
 
 
-def describe_head_settings(config: EngineConfig) -> str:
+def describe_head_settings(config: EngineConfig, adapter: str = "") -> str:
     """Return the `head`, `label` and `activation` settings as one string, or "" if none is set.
 
     These settings select the reward among a model's outputs, so they change rewards although the
-    weights stay the same. If `head` is a file, a hash of its content replaces its path.
+    weights stay the same. If `head` is a file, a hash of its content replaces its path. It does not
+    apply to an `adapter` that has a head of its own.
     """
-    head = config.head
+    is_replaced = adapter and config.head and has_own_head(build_adapter_configs(config)[adapter])
+    head = None if is_replaced else config.head
     if head and head not in KNOWN_HEADS and Path(head).is_file():
         head = hashlib.sha256(Path(head).read_bytes()).hexdigest()[:12]
     activation = None if config.activation == "none" else config.activation

@@ -117,7 +117,14 @@ class AnswerCheck:
         subject = f"adapter {adapter!r}" if adapter else "the model"
         # Even if the layers compute in float32, the head may round to the weights' dtype.
         dtype = "bfloat16" if loaded.engine.quantization else source.info.dtype
-        info = replace(source.info, adapters={}, adapter_plans={}, fallbacks=(), not_packed="")
+        info = replace(
+            source.info,
+            adapters={},
+            adapter_plans={},
+            adapter_heads={},
+            fallbacks=(),
+            not_packed="",
+        )
         origin = (info, loaded.checkpoint, loaded.parts)
         known = self._known.get(adapter)
         if known is None or known.origin != origin:
