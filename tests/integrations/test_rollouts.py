@@ -435,6 +435,38 @@ def test_tagged_results_are_found_in_any_decoded_text(call, sent):
     assert sent() == [user("Hi"), answer(call.strip()), result("12"), answer("It is 12.")]
 
 
+def decode_rollout(name, chat):
+    """Return what verl passes to a function: the text after the prompt, without special tokens."""
+    tokenizer = make_tokenizer(name)
+    options = {"tokenize": False, "add_generation_prompt": True, "enable_thinking": False}
+    prompt = tokenizer.apply_chat_template(chat[:1], **options)
+    whole = tokenizer.apply_chat_template(chat, **options)
+    written = whole[whole.index(chat[1]["content"], prompt.index(chat[0]["content"])) :]
+    return tokenizer.decode(tokenizer.encode(written), skip_special_tokens=True)
+
+
+@pytest.mark.parametrize("reply", [user("Thanks. ###STOP###"), result("12")])
+@pytest.mark.parametrize("name", ["qwen2_5", "qwen3", "lfm2"])
+def test_a_decoded_rollout_may_end_with_a_reply(name, reply, sent):
+    chat = [user("Hi"), answer("Let me see."), reply]
+
+    assert by_function(decode_rollout(name, chat), num_turns=3) != FAILED
+    assert [each["role"] for each in sent()] == ["user", "assistant", reply["role"]]
+    assert sent()[1] == chat[1]
+
+
+def test_a_turn_beyond_the_count_is_not_dropped():
+    assert by_function("Hm.\nuser\nThanks.\nassistant\nHidden.", num_turns=3) == FAILED
+
+
+def test_a_decoded_turn_loses_the_empty_reasoning_of_its_template(sent):
+    chat = [user("Hi"), answer("Let me see."), result("12")]
+
+    by_function(decode_rollout("qwen3", chat) + "It is 12.", num_turns=4)
+
+    assert sent() == [*chat, answer("It is 12.")]
+
+
 def test_media_is_kept_if_the_tool_definitions_stay_text():
     tokenizer = make_tokenizer("gptoss")
     place = {"type": "object", "properties": {"x": {"type": "integer"}}}
