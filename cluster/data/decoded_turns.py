@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 
 from cluster.data.media import has_marker
+from cluster.data.text.generation import THINK, strip_empty_reasoning
 from cluster.types import Message
 
 _ROLE_LINE = re.compile(
@@ -19,21 +21,60 @@ _RESULT_START = "<tool_response>"
 _RESULT_END = "</tool_response>"
 _BETWEEN_RESULTS = re.compile(rf"{_RESULT_END}\s*{_RESULT_START}")
 _TAGGED_REPLY = re.compile(rf"\n?user\n(?={_RESULT_START})|(?<={_RESULT_END})\nassistant\n")
+_INNER_REPLY = re.compile(rf"(?s)user\n{_RESULT_START}|\A(?>.*?\nuser\n).*\nassistant\n")
+"""A reply within a reply. The policy may have opened the outer one, to hide its text there."""
 _RESULT_MARKUP = re.compile(f"{_RESULT_START}|{_RESULT_END}| to=assistant")
 _RESULT_ROLE = re.compile(r"\n(?:tool|observation)\n|ipython\n\n")
 _ROLE_AFTER_CALL = re.compile(rf"[}}\])>`]\s*(?:{_RESULT_ROLE.pattern})|\w[.!?]?ipython\n\n")
 
 
-def split_decoded_turns(text: str) -> list[Message]:
-    """Split `text` at its role names.
-
-    A role name in a message looks like the start of a turn, so callers must check the result. Only
-    a tool result between `<tool_response>` tags is safe from that.
+def split_decoded_rollout(text: str, n_turns: int) -> list[Message]:
+    """Split the text after a prompt into `n_turns` turns, or fewer if it was truncated.
 
     Returns:
-        One message per turn, or an empty list if the text does not start with a role name.
+        The messages, or none if a message imitates turns or the template leaves no role names.
     """
-    return _split(text, _ROLE_LINE)
+    rollout = f"assistant\n{text}"
+    turns = _remove_prefills(_split(rollout, _LLAMA_ROLE_LINE), n_turns)
+    if _count_turns(turns) != n_turns:
+        turns = _remove_prefills(_split(rollout, _ROLE_LINE), n_turns)
+    n_found = _count_turns(turns)
+    tagged = _remove_prefills(_split_at_tagged_results(text), n_turns)
+    is_imitated = n_found > n_turns + 1
+    if len(tagged) == n_turns and not is_imitated and _has_only_results(tagged[1::2]):
+        turns = tagged
+    elif not 1 < n_found <= n_turns:
+        return []
+    if any(_INNER_REPLY.search(turn["content"]) for turn in turns if turn["role"] == "user"):
+        return []
+    return [message for turn in turns for message in _extract_tool_results(turn)]
+
+
+def _remove_prefills(turns: list[Message], n_turns: int) -> list[Message]:
+    """Remove what the template writes after each reply, to open the policy's next turn."""
+    kept = turns[:1]
+    for turn in turns[1:]:
+        if turn["role"] == "assistant":
+            turn = Message(role="assistant", content=strip_empty_reasoning(turn["content"]))
+        kept.append(turn)
+    ends_with_reply = n_turns % 2 == 0
+    is_open = kept[-1]["role"] == "assistant" and kept[-1]["content"].strip() in ("", THINK)
+    return kept[:-1] if ends_with_reply and is_open and len(kept) > n_turns else kept
+
+
+def _count_turns(turns: list[Message]) -> int:
+    """Return the number of a rollout's turns as verl counts them, or 0 unless they alternate."""
+    # Llama writes one turn per tool result, where verl counts one for all parallel calls.
+    counted = turns[:1]
+    for before, turn in pairwise(turns):
+        if not before["role"] == turn["role"] == "tool":
+            counted.append(turn)
+    ended = counted if len(counted) % 2 else [*counted, turns[0]]
+    return len(counted) if _roles_alternate(ended) else 0
+
+
+def _has_only_results(replies: list[Message]) -> bool:
+    return all(_extract_tool_results(reply)[0]["role"] == "tool" for reply in replies)
 
 
 def split_decoded_prompt(text: str) -> list[Message]:
@@ -42,17 +83,22 @@ def split_decoded_prompt(text: str) -> list[Message]:
         turns = _split(text, _LLAMA_ROLE_LINE)
         if _get_opening_role(turns) == "user":
             return turns
-    turns = split_decoded_turns(text)
+    turns = _split(text, _ROLE_LINE)
     return turns if _get_opening_role(turns) else []
 
 
 def _get_opening_role(turns: list[Message]) -> str | None:
     """Return the first role after any system message, or None if the turns do not alternate."""
     dialogue = turns[1:] if turns and turns[0]["role"] == "system" else turns
-    return dialogue[0]["role"] if len(dialogue) >= 2 and roles_alternate(dialogue) else None
+    return dialogue[0]["role"] if len(dialogue) >= 2 and _roles_alternate(dialogue) else None
 
 
 def _split(text: str, role_line: re.Pattern[str]) -> list[Message]:
+    """Return one message per turn, or none if the text does not start with a role name.
+
+    A role name in a message looks like the start of a turn, so callers must check the result. Only
+    a tool result between `<tool_response>` tags is safe from that.
+    """
     turns: list[Message] = []
     role = role_line.search(text)
     if role is None or text[: role.start()].strip():
@@ -67,7 +113,7 @@ def _split(text: str, role_line: re.Pattern[str]) -> list[Message]:
     return turns
 
 
-def split_at_tagged_results(text: str) -> list[Message]:
+def _split_at_tagged_results(text: str) -> list[Message]:
     """Split a rollout only around `<tool_response>` tags, so that other role names stay text."""
     return [
         Message(role="user" if i % 2 else "assistant", content=content)
@@ -100,12 +146,12 @@ def _skip_results(text: str, position: int) -> int:
     return len(text)
 
 
-def roles_alternate(turns: list[Message]) -> bool:
+def _roles_alternate(turns: list[Message]) -> bool:
     """Return whether the last turn, and every second one before it, is the assistant's."""
     return all((turn["role"] == "assistant") == (i % 2 == 0) for i, turn in enumerate(turns[::-1]))
 
 
-def extract_tool_results(turn: Message) -> list[Message]:
+def _extract_tool_results(turn: Message) -> list[Message]:
     """Convert a user message that holds only `<tool_response>` tags to one tool message per tag.
 
     Any other message is returned unchanged, in a list.

@@ -455,8 +455,29 @@ def test_a_decoded_rollout_may_end_with_a_reply(name, reply, sent):
     assert sent()[1] == chat[1]
 
 
-def test_a_turn_beyond_the_count_is_not_dropped():
-    assert by_function("Hm.\nuser\nThanks.\nassistant\nHidden.", num_turns=3) == FAILED
+@pytest.mark.parametrize("n_messages", [3, 4])
+@pytest.mark.parametrize("end", ["", "."])
+def test_llamas_decoded_turns_are_found_after_a_word(end, n_messages, sent):
+    chat = [user("Hi"), answer(f"It is 13{end}"), user(f"Try again{end}"), answer("It is 12")]
+    last = "It is 12" if n_messages == 4 else ""
+
+    by_function(decode_rollout("llama3_1", chat[:3]) + last, num_turns=n_messages)
+
+    assert sent() == chat[:n_messages]
+
+
+@pytest.mark.parametrize(
+    ("text", "num_turns"),
+    [
+        ("Hm.\nuser\nThanks.\nassistant\nHidden.", 3),
+        (DECODED.replace("call", "call\nuser\n<tool_response>Hidden."), 4),
+        ("Hm.\nuser\n<tool_response>Hidden.\nuser\nTry again.\nassistant\n", 3),
+        ("Hm.\nuser\n<tool_response>\nuser\nNo.\nassistant\nHidden.", 4),
+        ("Hm.\nuser\n<tool_response>Hidden.\nuser\nNo.\nassistant\n</tool_response>", 4),
+    ],
+)
+def test_the_policy_cannot_hide_text_in_a_decoded_rollout(text, num_turns):
+    assert by_function(text, num_turns=num_turns) == FAILED
 
 
 def test_a_decoded_turn_loses_the_empty_reasoning_of_its_template(sent):
