@@ -187,6 +187,7 @@ def test_a_column_that_is_read_ignored_or_empty_is_accepted(cells, columns, sent
         ["dark red", "blue", None],
         "a ) dark red , b ) blue",
         "dark red|blue",
+        "A. dark red;\nB. blue",
     ],
 )
 def test_a_prompt_may_lay_out_its_options_differently(options):

@@ -143,7 +143,7 @@ def _strip_label(option: Any) -> str:
     """Remove a leading label such as `(A)`, which a prompt may write in its own way."""
     text = flatten_text(option)
     label = _OPTION_LABEL.match(text)
-    return text[label.end() if label else 0 :].strip(" .")
+    return text[label.end() if label else 0 :].strip(" .,;")
 
 
 def _get_prompt(sample: Sample) -> str:
