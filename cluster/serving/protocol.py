@@ -94,14 +94,13 @@ class Source(NamedTuple):
     @classmethod
     def of(cls, info: ModelInfo, adapter: str = "") -> Source:
         """Return the source of a loaded model's rewards, or of those of one of its adapters."""
-        head = info.get_head_settings(adapter)
-        return cls(*info.source(adapter), info.numerics, *_describe_setup(info), head)
+        return cls(*info.source(adapter), info.numerics, *_describe_setup(info, adapter))
 
 
-def _describe_setup(info: ModelInfo) -> tuple[str, str]:
-    """Return the fields of `Source` that a model shares with its adapters."""
+def _describe_setup(info: ModelInfo, adapter: str) -> tuple[str, str, str]:
+    """Return the fields of `Source` that a backend's scores need not have."""
     arithmetic = f"{info.hardware} {info.compute_dtype} {info.forward}"
-    return arithmetic, info.encoder
+    return arithmetic, info.encoder, info.get_head_settings(adapter)
 
 
 class Parts(NamedTuple):
@@ -199,8 +198,7 @@ class BatchResult:
         cls, scores: Sequence[Score | RewardError], load: str = "", info: ModelInfo | None = None
     ) -> BatchResult:
         """Pack the scores and errors that a backend with the model `info` returned into arrays."""
-        setup = _describe_setup(info) if info else ("", "")
-        return cls.from_items([_to_item_result(score, setup) for score in scores], load)
+        return cls.from_items([_to_item_result(score, info) for score in scores], load)
 
     def to_items(self) -> list[ItemResult | RewardError]:
         """Unpack the arrays into one result or error per item."""
@@ -257,9 +255,13 @@ def _count_leading_pads(parts: Parts, encoding: Encoding) -> Parts:
     return parts._replace(steps=tuple(steps))
 
 
-def _to_item_result(score: Score | RewardError, setup: tuple[str, str]) -> ItemResult | RewardError:
+def _to_item_result(score: Score | RewardError, info: ModelInfo | None) -> ItemResult | RewardError:
     if isinstance(score, RewardError):
         return score
-    source = Source(score.model, score.revision, score.numerics, *setup, score.head_settings)
+    setup: tuple[str, ...] = ()
+    if info:
+        adapter = score.model.removeprefix(info.model).removeprefix(":")  # See `ModelInfo.source`.
+        setup = _describe_setup(info, adapter)
+    source = Source(score.model, score.revision, score.numerics, *setup)
     parts = Parts(score.objectives, score.steps) if score.objectives or score.steps else None
     return ItemResult(score.reward, score.queue_s, score.forward_s, source, parts=parts)

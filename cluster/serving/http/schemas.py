@@ -404,7 +404,7 @@ class Scored(ResultPosition):
         str | None, Field(description="The fingerprint of the tokenizer and chat template.")
     ] = None
     head_settings: Annotated[
-        str | None, Field(description="The model's `head`, `label` and `activation`, if set.")
+        str | None, Field(description="The `head`, `label` and `activation` that applied, if set.")
     ] = None
     component_settings: ComponentSettings = None
     component_warnings: ComponentWarnings = None
