@@ -124,7 +124,7 @@ def _check_padding(
     end = read_chat_end(config, adapter) if has_other_tokenizer else encoder.chat_end
     if resolve_input_format(config, adapter).select_pad_id(end.pad_id, end.eos_id) is not None:
         return
-    used = getattr(load_config(config).get_text_config(), "pad_token_id", None)
+    used = _read_pad_id(config)
     likely = next((id_ for id_ in (end.pad_id, used, end.eos_id) if id_ is not None), None)
     if likely is None or end.count_skipped(likely) == end.count_skipped(used):
         return
@@ -151,7 +151,11 @@ def _check_bos(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig
     is_chosen = config.bos != "tokenizer" or BOS_KEY in read_config_json(full_model)
     n_added = encoder.n_added_bos
     may_be_fsfairx = n_added < 0 and trained == full_model
-    if is_chosen or not n_added or may_be_fsfairx or not is_saved_by_trainer(trained):
+    if is_chosen or not n_added or may_be_fsfairx:
+        return
+    # Training needs a pad token, so a config without one is that of a merged adapter's base.
+    is_merged = trained == full_model and _read_pad_id(config) is None
+    if not (is_merged or is_saved_by_trainer(trained)):
         return
     by_template, by_tokenizer = ("without", "with") if n_added > 0 else ("with", "without")
     raise ModelRefused(
@@ -160,3 +164,7 @@ def _check_bos(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig
         f"apply_chat_template, {by_template} a BOS. Use `strip` if the tokenizer was called on the "
         f"rendered text, {by_tokenizer} one"
     )
+
+
+def _read_pad_id(config: EngineConfig) -> int | None:
+    return getattr(load_config(config).get_text_config(), "pad_token_id", None)

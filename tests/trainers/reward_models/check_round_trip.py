@@ -47,6 +47,8 @@ def find_open_settings(folder):
         return {"chat_template": read_template("llama3")}
     if TRAINER == "trl" and folder == "llama3-eos-lora-merged":
         return {"pad_token": "tokenizer"}
+    if folder == "llama3-cloned-lora-merged":
+        return {"bos": "template"}
     return {}
 
 
