@@ -13,7 +13,7 @@ from support.serving import config_file
 import cluster
 from cluster import EngineConfig, OfflineScorer, RaftRun, TrainConfig
 from cluster.cli import main
-from cluster.errors import ModelRefused
+from cluster.errors import ConfigError, ModelRefused
 from cluster.launch.serve.local_cluster import free_port
 from cluster.rlhf.start import restore_settings
 
@@ -71,6 +71,23 @@ def test_a_command_is_refused_before_it_writes_a_result(command, flag):
 def test_a_python_call_is_refused(call):
     with pytest.raises(ModelRefused, match=REFUSAL):
         call()
+
+
+def test_a_local_service_is_refused_before_ray_starts():
+    with pytest.raises(ConfigError, match=REFUSAL), cluster.local_service(cluster.ClusterConfig()):
+        pytest.fail("the service started")
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_the_demo_names_the_cause_if_its_model_cannot_be_loaded(lone_env, tmp_path):
+    (tmp_path / "empty").mkdir()
+
+    done = run(["demo", "--model", tmp_path / "empty"], lone_env)
+
+    assert done.returncode == 2
+    assert "config.json" in done.stderr
+    assert "Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize(

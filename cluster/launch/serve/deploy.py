@@ -313,7 +313,7 @@ def _poll_applications(
                 f"{_name_node(message)}{_extract_reason(message)}"
             )
         if app and app["status"] in FAILED_STATUSES:
-            _raise_unless_recovering(app)
+            raise_unless_recovering(app)
             statuses[name] = f"{ApplicationStatus.UNHEALTHY.value} (replacing a process that died)"
         elif is_running and not rollouts[name].is_complete:
             statuses[name] = ApplicationStatus.DEPLOYING.value
@@ -333,7 +333,7 @@ def _check_deployments_fit(app: Mapping[str, Any]) -> None:
             check_deployment_fit(name, options)
 
 
-def _raise_unless_recovering(app: Mapping[str, Any]) -> None:
+def raise_unless_recovering(app: Mapping[str, Any]) -> None:
     """Raise a failed application's ConfigError, unless it only restarts processes that died.
 
     If their replacements cannot start, Serve reports another trigger.

@@ -20,6 +20,8 @@ from cluster.client.connect import connect
 from cluster.client.named_actors import find_actor
 from cluster.config import ClusterConfig
 from cluster.cores import count_cores
+from cluster.errors import ConfigError
+from cluster.launch.serve.deploy import raise_unless_recovering
 from cluster.launch.serve.ports import reserve_haproxy_ports
 from cluster.launch.serve.rollout import check_rollout
 from cluster.rewards.plan import needs_model
@@ -33,6 +35,7 @@ from cluster.runtime.serve_switches import fitting_switches
 from cluster.runtime.versions import check_packages
 from cluster.runtime.waiting import STARTING_RAY, STARTING_SERVE, reporting_wait
 from cluster.serving.app import assemble
+from cluster.serving.config_checks import find_missing_model
 from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.replica.backends import BackendFactory
 
@@ -69,8 +72,11 @@ def local_service(
         The service's client actor. Its first call loads the tokenizer.
 
     Raises:
-        ConfigError: The config is invalid, or a deployment reserves more than Ray offers.
+        ConfigError: The config is invalid, the model cannot be loaded, or a deployment reserves
+            more than Ray offers.
     """
+    if make_backend is None and (problem := find_missing_model(config, replica_options or {})):
+        raise ConfigError(problem)
     with local_ray(verbose=verbose, http_port=http_port, runtime_env=runtime_env):
         batcher = (batcher_options or {}).get("ray_actor_options")
         if batcher is not None:
@@ -85,8 +91,13 @@ def local_service(
             replica_options=options,
             batcher_options=batcher_options,
         )
-        with reporting_wait(_describe_rollout):
-            serve.run(app, name=APP, route_prefix=None if http_port is None else "/")
+        try:
+            with reporting_wait(_describe_rollout):
+                serve.run(app, name=APP, route_prefix=None if http_port is None else "/")
+        except RuntimeError:  # It names the deployment that failed, but not the cause.
+            if details := list_app_details().get(APP):
+                raise_unless_recovering(details)
+            raise
         # Prefer the service's own client actor to a new one. Either stops with the cluster.
         yield find_actor(APP) or connect(APP, detached=False)
 
