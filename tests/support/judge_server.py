@@ -3,7 +3,7 @@
 import json
 import re
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
@@ -21,6 +21,10 @@ def is_recount(request):
 
 
 class Scripted(BaseHTTPRequestHandler):
+    def handle(self):
+        with suppress(ConnectionError):  # A client that gives up closes its connection.
+            super().handle()
+
     def do_POST(self):
         server = self.server
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
