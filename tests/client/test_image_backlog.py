@@ -293,10 +293,11 @@ def test_a_fork_and_a_pickle_start_without_the_backlog(url, model):
         child.start()
         pool.submit(pickle.loads(pickle.dumps(client)).score, [sample(11)])
 
-        until(lambda: len(model.arrived) == N_IN_FLIGHT + 2)
+        until(lambda: len(model.arrived) >= N_IN_FLIGHT + 2 or not child.is_alive())
         model.awake.set()
-        child.join()
+        child.join(TEST_TIMEOUT_S)
 
+    assert child.exitcode == 0
     assert sorted(model.arrived[N_IN_FLIGHT:]) == [10, 11]
 
 
