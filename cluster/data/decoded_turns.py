@@ -16,12 +16,18 @@ _ROLE_LINE = re.compile(
 )
 _LLAMA_ROLE_LINE = re.compile(rf"{_ROLE_LINE.pattern}|(?<! )(user|assistant|ipython)\n\n")
 """Also matches a role directly after a word, which could be the end of that word."""
+_LLAMA_OPENING = re.compile(r"\Sassistant\n\n")
+"""The start of the policy's turn, directly after a reply. Only Llama's layout has it."""
 _ROLE_NAMES = {"model": "assistant", "ipython": "tool"}
 _RESULT_START = "<tool_response>"
 _RESULT_END = "</tool_response>"
 _BETWEEN_RESULTS = re.compile(rf"{_RESULT_END}\s*{_RESULT_START}")
 _TAGGED_REPLY = re.compile(rf"\n?user\n(?={_RESULT_START})|(?<={_RESULT_END})\nassistant\n")
-_INNER_REPLY = re.compile(rf"(?s)user\n{_RESULT_START}|\A(?>.*?\nuser\n).*\nassistant\n")
+_INNER_REPLY = re.compile(
+    rf"(?s)user\n{_RESULT_START}"
+    r"|\A(?>.*?\nuser\n).*\nassistant\n"
+    rf"|\A(?>.*?(?:user|ipython)\n\n).*{_LLAMA_OPENING.pattern}"
+)
 """A reply within a reply. The policy may have opened the outer one, to hide its text there."""
 _RESULT_MARKUP = re.compile(f"{_RESULT_START}|{_RESULT_END}| to=assistant")
 _RESULT_ROLE = re.compile(r"\n(?:tool|observation)\n|ipython\n\n")
@@ -35,7 +41,8 @@ def split_decoded_rollout(text: str, n_turns: int) -> list[Message]:
         The messages, or none if a message imitates turns or the template leaves no role names.
     """
     rollout = f"assistant\n{text}"
-    turns = _remove_prefills(_split(rollout, _LLAMA_ROLE_LINE), n_turns)
+    role_line = _LLAMA_ROLE_LINE if _LLAMA_OPENING.search(text) else _ROLE_LINE
+    turns = _remove_prefills(_split(rollout, role_line), n_turns)
     if _count_turns(turns) != n_turns:
         turns = _remove_prefills(_split(rollout, _ROLE_LINE), n_turns)
     n_found = _count_turns(turns)
@@ -43,11 +50,17 @@ def split_decoded_rollout(text: str, n_turns: int) -> list[Message]:
     is_imitated = n_found > n_turns + 1
     if len(tagged) == n_turns and not is_imitated and _has_only_results(tagged[1::2]):
         turns = tagged
-    elif not 1 < n_found <= n_turns:
+    elif not 1 < n_found <= n_turns or _has_missed_turn(turns):
         return []
     if any(_INNER_REPLY.search(turn["content"]) for turn in turns if turn["role"] == "user"):
         return []
     return [message for turn in turns for message in _extract_tool_results(turn)]
+
+
+def _has_missed_turn(turns: list[Message]) -> bool:
+    """Return whether one of Llama's turns starts inside a message other than a tool's result."""
+    messages = (message for turn in turns for message in _extract_tool_results(turn))
+    return any(_LLAMA_OPENING.search(m["content"]) for m in messages if m["role"] != "tool")
 
 
 def _remove_prefills(turns: list[Message], n_turns: int) -> list[Message]:
@@ -96,8 +109,8 @@ def _get_opening_role(turns: list[Message]) -> str | None:
 def _split(text: str, role_line: re.Pattern[str]) -> list[Message]:
     """Return one message per turn, or none if the text does not start with a role name.
 
-    A role name in a message looks like the start of a turn, so callers must check the result. Only
-    a tool result between `<tool_response>` tags is safe from that.
+    A role name in a message looks like the start of a turn, so callers must check the result. A
+    tool result between `<tool_response>` tags is not split.
     """
     turns: list[Message] = []
     role = role_line.search(text)
