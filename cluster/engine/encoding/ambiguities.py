@@ -150,12 +150,12 @@ def _check_bos(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig
     full_model = find_base_model(config) or config
     is_chosen = config.bos != "tokenizer" or BOS_KEY in read_config_json(full_model)
     n_added = encoder.n_added_bos
-    may_be_fsfairx = n_added < 0 and trained == full_model
-    if is_chosen or not n_added or may_be_fsfairx:
+    if is_chosen or not n_added:
         return
     # Training needs a pad token, so a config without one is that of a merged adapter's base.
     is_merged = trained == full_model and _read_pad_id(config) is None
-    if not (is_merged or is_saved_by_trainer(trained)):
+    may_be_fsfairx = n_added < 0 and trained == full_model
+    if not is_merged and (may_be_fsfairx or not is_saved_by_trainer(trained)):
         return
     by_template, by_tokenizer = ("without", "with") if n_added > 0 else ("with", "without")
     raise ModelRefused(
