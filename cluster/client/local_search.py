@@ -89,7 +89,8 @@ def _probe(url: OwnUrl, app: str | None, timeout_s: float) -> OwnUrl | None:
                     return OwnUrl(url + prefix)
                 if app is None and _is_reward_service(client.get("/readyz")):
                     return url
-                is_starting = routes.status_code == 503 or routes.content == b"{}"
+                has_no_routes = routes.status_code == 200 and routes.content == b"{}"
+                is_starting = has_no_routes or routes.status_code == 503
             except httpx.ReadTimeout:  # Serve holds a request until the Ingress has started.
                 is_starting = True
             except httpx.HTTPError:

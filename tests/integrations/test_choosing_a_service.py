@@ -237,8 +237,16 @@ def test_the_default_port_precedes_services_of_other_names(
 def test_another_program_of_the_user_on_the_default_port_is_passed_over(
     open_caller, url, default_port, expected
 ):
-    with listening(JSONResponse({}, 404), default_port), register_service("a:1", ["other"], url):
+    paths = []
+
+    async def other_program(scope, receive, send):
+        paths.append(scope.get("path"))
+        await JSONResponse({}, 404)(scope, receive, send)
+
+    with listening(other_program, default_port), register_service("a:1", ["other"], url):
         assert rewards_of(open_caller()(CHAT)) == expected
+
+    assert paths.count("/-/routes") == 1  # No caller waits for it as for a Serve that starts.
 
 
 def test_no_other_service_stands_in_while_the_default_one_starts(url, monkeypatch):
