@@ -5,6 +5,14 @@ from starlette.testclient import TestClient
 from support.console import installed
 from support.serving import TEST_TIMEOUT_S
 
+BROWSERS = (
+    "chromium-headless-shell",  # It builds no window for each test, which saves most of the time.
+    "chromium",
+    "chromium-browser",
+    "google-chrome",
+    "google-chrome-stable",
+)
+
 
 @pytest.fixture
 def connect(http_app):
@@ -21,7 +29,7 @@ def client(connect):
 @pytest.fixture(scope="module")
 def browser():
     """A Chromium instance. While it runs, this thread cannot start another event loop."""
-    path = installed("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
+    path = installed(*BROWSERS)
     with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
         yield driver.chromium.launch(executable_path=path, args=["--no-sandbox"])
 
