@@ -30,7 +30,7 @@ def rescore(source, out, *flags):
     return done, [json.loads(line) for line in out.read_text().splitlines()] if out.exists() else []
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("exploits", [True, False])
 async def test_disagreement_begins_with_the_exploit(tiny, monkeypatch, tmp_path, exploits):
     """The trained reward is the tiny model's plus a bonus for `!`, which the policy may find."""
@@ -103,7 +103,7 @@ def test_every_scored_format_keeps_its_rewards(tiny, tmp_path):
     assert "100% of 1 pairs" in rescore(source, tmp_path / "by.jsonl", "--by", "quality")[0].stdout
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["csv", "tsv.gz", "parquet"])
 def test_every_table_that_score_writes_is_read(tiny, tmp_path, suffix):
     given = [
@@ -140,7 +140,7 @@ def test_a_file_without_rewards_or_a_missing_model_is_an_error(tmp_path):
     assert "--model, --url or --app" in done.stderr
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "flags", "agreement"),
     [

@@ -48,7 +48,7 @@ async def test_a_step_crosses_a_slow_link_once_and_uploading_costs_no_patience(n
     assert network.n_uploaded == pytest.approx(24 * MB, rel=0.01)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @in_any_calls
 @pytest.mark.parametrize("patience_s", [None, 15])
 async def test_a_step_finishes_if_a_tunnel_hides_its_progress(network, size, patience_s):
@@ -61,7 +61,7 @@ async def test_a_step_finishes_if_a_tunnel_hides_its_progress(network, size, pat
         assert network.n_uploaded == pytest.approx(12 * MB, rel=0.01)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @in_any_calls
 @pytest.mark.parametrize("command", SERVE_TIMEOUTS)
 async def test_an_upload_may_outlast_the_patience_and_serves_timeout(network, size, command):
@@ -73,7 +73,7 @@ async def test_an_upload_may_outlast_the_patience_and_serves_timeout(network, si
     assert network.n_uploaded < 2 * 10 * MB
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @in_any_calls
 @pytest.mark.parametrize(
     ("body_timeout_s", "bytes_per_s", "megabytes"), [(1, MB, 8), (30, MB / 10, 12), (30, 2000, 0.3)]
@@ -199,7 +199,7 @@ async def test_a_blocked_event_loop_does_not_slow_a_busy_client_for_good(network
     assert network.most_running >= 10
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [CALL_SIZE, WHOLE_STEP], ids=["calls", "one call"])
 async def test_a_full_service_does_not_get_each_waiting_body_again(network, size):
     network.serve(max_tokens_per_request=32 * TOKENS_PER_MB)

@@ -138,7 +138,7 @@ def test_on_a_gpu_reference_may_differ_from_the_pipeline_by_rounding():
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(
     config, monkeypatch, tmp_path
 ):

@@ -46,7 +46,7 @@ def test_growth_does_not_make_a_small_server_time_out(settings):
     assert server.bought.total() == 400
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_rejections_that_count_against_the_limit_stay_rare(seed):
     server = SimulatedJudge(reject=RateLimit(5, None, counts_rejections=True), seed=seed)
@@ -216,7 +216,7 @@ def test_a_server_that_answers_only_probes_does_not_hold_a_step_for_long():
     assert server.elapsed_s < 1450
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_growth_does_not_cost_a_verdict_that_is_in_time_at_the_first_concurrency():
     server = SimulatedJudge(takes_s=lambda i: (1 if i % 300 else 20) * (1 + server.n_open / 100))
     assert server.score(5000, timeout_s=30) == {}

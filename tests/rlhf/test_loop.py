@@ -490,7 +490,7 @@ def list_saved_steps():
     return sorted(path.name for path in Path("out").glob("*/unfinished-001/checkpoints/*-*"))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("is_norm_reported", [True, False])
 def test_trl_stops_at_a_non_finite_gradient_and_keeps_the_last_checkpoint(
     train_with_trl, is_norm_reported
@@ -541,7 +541,7 @@ def test_rows_whose_prompt_fills_max_length_are_reported(train_with_trl, capsys)
     assert "1 of 6 training rows were dropped" in capsys.readouterr().out
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("sign", "kept"), [(1, -2), (-1, 10)])
 def test_an_unfinished_stage_is_rescored_after_an_upgrade(
     train, train_with_trl, capsys, sign, kept
@@ -580,7 +580,7 @@ def test_a_legacy_run_keeps_the_values_of_a_partly_specified_section(train, caps
         assert "stored value 2e-05 of `raft.sft.lr`" in capsys.readouterr().out
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "section", "lr"), [("raft", "sft", 2e-5), ("dpo", "dpo", 5e-7)])
 def test_a_pretrained_policy_gets_the_recipes_rate_unless_it_is_set_or_stored(
     train, name, section, lr
@@ -623,7 +623,7 @@ def test_default_rates_are_plain_floats_and_stay_defaults_in_a_copy():
         assert [config.lr for config in chosen] == [2e-4, 1e-6]
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_the_remedy_for_a_stage_without_data_is_accepted(train):
     with pytest.raises(ConfigError, match=r"raise sampling.max_new_tokens or sampling.n"):
         train("dpo", dpo={"sampling": {"n": 1}}, control=True)

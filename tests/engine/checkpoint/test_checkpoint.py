@@ -133,7 +133,7 @@ def test_a_tokenizer_with_more_ids_than_the_model_is_rejected(folder, tiny_token
         load_engine(folder)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("change", HARMLESS)
 def test_harmless_differences_in_saved_files_do_not_change_rewards(
     folder, smallest_checkpoint, change

@@ -77,7 +77,7 @@ def test_pickled_shards_load_and_none_may_be_missing(folder, random_checkpoint):
         load_engine(folder)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["adapter_model.safetensors", "adapter_model.bin"])
 def test_an_adapter_saved_as_a_trainers_state_dict_loads(tmp_path, random_checkpoint, file):
     peft = pytest.importorskip("peft")

@@ -301,7 +301,7 @@ def test_a_trainers_unrecorded_size_must_be_set(add_files, likely, tmp_path):
     assert isinstance(text, Score)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_adapter_shares_a_base_only_at_its_own_size(tmp_path):
     base = save_seeing_model(tmp_path / "base", "qwen3_5", is_classifier=True)
     adapter = save_adapter(tmp_path / "a", base, task_type="SEQ_CLS", target_modules=["q_proj"])

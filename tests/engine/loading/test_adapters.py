@@ -218,7 +218,7 @@ def test_only_known_variants_of_lora_load(tmp_path, random_checkpoint, monkeypat
         load_engine(adapter)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("init", ["pissa", "olora"])
 def test_an_adapter_that_changes_its_base_is_served_only_alone(
     tmp_path, random_checkpoint, adapters, init

@@ -135,7 +135,7 @@ async def test_rescoring_with_the_same_model_gives_the_same_bits(job, tmp_path, 
     assert f"{n_scored} of {n_scored} responses got the same reward" in printed
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 async def test_the_folder_stays_within_its_size_and_spans_the_run(job):
     job.folder.mkdir()
     mine = job.folder / "notes.jsonl"

@@ -18,7 +18,7 @@ def test_with_the_token_on_it_serves_without_open_files_or_replica_ports(lone_en
         assert Path(env["HOME"], ".ray/auth_token").stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_an_import_path_without_a_model_ends_with_the_refusal(lone_env):
     done = run(["cluster.serving.app:build"], lone_env, program=SERVE_RUN)
 
