@@ -16,17 +16,20 @@ _ROLE_LINE = re.compile(
 )
 _LLAMA_ROLE_LINE = re.compile(rf"{_ROLE_LINE.pattern}|(?<! )(user|assistant|ipython)\n\n")
 """Also matches a role directly after a word, which could be the end of that word."""
-_LLAMA_OPENING = re.compile(r"\Sassistant\n\n")
-"""The start of the policy's turn, directly after a reply. Only Llama's layout has it."""
+_LLAMA_OPENING = re.compile(r"(?:\A|\S|(?:user|ipython)\n\n)assistant\n\n")
+"""The start of the policy's turn directly after a reply, which may be empty."""
+_LLAMA_REPLY = re.compile(r"(?s:\A(?>.*?(?:user|ipython)\n\n)(?:.*\S)?)assistant\n\n")
+"""A whole reply, from its role name to the policy's next turn."""
+_LLAMA_BORDER = re.compile(rf"(?:user|ipython)\n\n|{_LLAMA_OPENING.pattern}")
+"""Either end of a reply."""
+_OTHER_OPENING = re.compile(r"\n(?:assistant|model)\n")
 _ROLE_NAMES = {"model": "assistant", "ipython": "tool"}
 _RESULT_START = "<tool_response>"
 _RESULT_END = "</tool_response>"
 _BETWEEN_RESULTS = re.compile(rf"{_RESULT_END}\s*{_RESULT_START}")
 _TAGGED_REPLY = re.compile(rf"\n?user\n(?={_RESULT_START})|(?<={_RESULT_END})\nassistant\n")
 _INNER_REPLY = re.compile(
-    rf"(?s)user\n{_RESULT_START}"
-    r"|\A(?>.*?\nuser\n).*\nassistant\n"
-    rf"|\A(?>.*?(?:user|ipython)\n\n).*{_LLAMA_OPENING.pattern}"
+    rf"(?s)user\n{_RESULT_START}|\A(?>.*?\nuser\n).*\nassistant\n|{_LLAMA_REPLY.pattern}"
 )
 """A reply within a reply. The policy may have opened the outer one, to hide its text there."""
 _RESULT_MARKUP = re.compile(f"{_RESULT_START}|{_RESULT_END}| to=assistant")
@@ -41,7 +44,9 @@ def split_decoded_rollout(text: str, n_turns: int) -> list[Message]:
         The messages, or none if a message imitates turns or the template leaves no role names.
     """
     rollout = f"assistant\n{text}"
-    role_line = _LLAMA_ROLE_LINE if _LLAMA_OPENING.search(text) else _ROLE_LINE
+    is_llama = bool(_LLAMA_OPENING.search(text))
+    may_be_llama = is_llama or not _OTHER_OPENING.search(text)
+    role_line = _LLAMA_ROLE_LINE if may_be_llama else _ROLE_LINE
     turns = _remove_prefills(_split(rollout, role_line), n_turns)
     if _count_turns(turns) != n_turns:
         turns = _remove_prefills(_split(rollout, _ROLE_LINE), n_turns)
@@ -50,7 +55,7 @@ def split_decoded_rollout(text: str, n_turns: int) -> list[Message]:
     is_imitated = n_found > n_turns + 1
     if len(tagged) == n_turns and not is_imitated and _has_only_results(tagged[1::2]):
         turns = tagged
-    elif not 1 < n_found <= n_turns or _has_missed_turn(turns):
+    elif not 1 < n_found <= n_turns or (is_llama and _has_missed_turn(turns)):
         return []
     if any(_INNER_REPLY.search(turn["content"]) for turn in turns if turn["role"] == "user"):
         return []
@@ -59,8 +64,9 @@ def split_decoded_rollout(text: str, n_turns: int) -> list[Message]:
 
 def _has_missed_turn(turns: list[Message]) -> bool:
     """Return whether one of Llama's turns starts inside a message other than a tool's result."""
+    signs = {"system": _LLAMA_BORDER, "user": _LLAMA_BORDER, "assistant": _LLAMA_REPLY}
     messages = (message for turn in turns for message in _extract_tool_results(turn))
-    return any(_LLAMA_OPENING.search(m["content"]) for m in messages if m["role"] != "tool")
+    return any(signs[m["role"]].search(m["content"]) for m in messages if m["role"] in signs)
 
 
 def _remove_prefills(turns: list[Message], n_turns: int) -> list[Message]:

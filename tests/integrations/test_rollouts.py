@@ -484,6 +484,8 @@ def test_the_policy_cannot_hide_text_in_a_decoded_rollout(text, num_turns):
     ("first", "reply", "last"),
     [
         ("Good.", user("Try again"), "cd /home/user\n\nHidden."),
+        ("Good.user\n\nHidden", user("Try again."), "Good."),
+        ("Good.system\n\nHidden", user("Try again."), "Good."),
         ("Good.", user("Try again"), "Hidden.assistant\n\nGood."),
         ("Hm.\nuser\n<tool_response>", result("12"), "Hidden.</tool_response>\nassistant\nGood."),
         ("Hm.\nuser\n<tool_response>", result("12"), "Hidden."),
@@ -493,6 +495,31 @@ def test_llama_cannot_hide_text_in_a_decoded_rollout(first, reply, last):
     text = decode_rollout("llama3_1", [user("Hi"), answer(first), reply]) + last
 
     assert by_function(text, num_turns=4) == FAILED
+
+
+def test_llamas_turn_is_found_after_an_empty_reply(sent):
+    chat = [user("Hi"), answer("It is 13"), user(""), answer("It is 12.")]
+
+    by_function(decode_rollout("llama3_1", chat[:3]) + "It is 12.", num_turns=4)
+
+    assert sent() == chat
+
+
+def test_llamas_first_reply_is_found_if_it_was_cut(sent):
+    text = decode_rollout("llama3_1", [user("Hi"), answer("It is 13"), user("Try again")])
+
+    by_function(text.partition(" again")[0], num_turns=3)
+
+    assert sent() == [user("Hi"), answer("It is 13"), user("Try")]
+
+
+@pytest.mark.parametrize("template", ["llama3_1", "qwen2_5"])
+def test_the_policy_may_end_a_paragraph_with_a_role(template, sent):
+    chat = [user("Hi"), answer("Which?"), user("Mine."), answer("Use homeassistant\n\nRun it.")]
+
+    by_function(decode_rollout(template, chat[:3]) + chat[3]["content"], num_turns=4)
+
+    assert sent() == chat
 
 
 def test_a_users_message_is_not_taken_for_llamas_text():
