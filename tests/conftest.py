@@ -196,10 +196,10 @@ def load_once() -> Iterator[None]:
     load = Engine.load
     engines: dict[str, Engine] = {}
 
-    def load_or_reuse(config: Any) -> Engine:
+    def load_or_reuse(config: Any, is_offline: bool = False) -> Engine:
         key = repr(config)
         if key not in engines:
-            engines[key] = load(config)
+            engines[key] = load(config, is_offline)
         return engines[key]
 
     with pytest.MonkeyPatch.context() as patch:

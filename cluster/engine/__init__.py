@@ -6,7 +6,7 @@ layers below it, but not `rewards`, Ray or an HTTP framework.
 A batch of token ids meets these files in order:
 
 1. `Engine.score` (`engine.py`) divides it by adapter.
-2. `BatchScorer.score` (`batch_scorer.py`) packs it as a tree in which each shared prefix appears
+2. `BatchScorer.start` (`batch_scorer.py`) packs it as a tree in which each shared prefix appears
    once. Earlier prefixes come from the prefix cache.
 3. `PackedRewardModel.forward` (`engine/model/model.py`) runs the layers, and the head reads each
    chat's last token.

@@ -1,7 +1,8 @@
 """Plans and scores the batches of one model or adapter, for `Engine.score`.
 
 A reward that is NaN or infinite becomes an error for that conversation. A batch that runs out of
-memory is split and retried.
+memory is split and retried. On a GPU, the host plans and launches a batch while the one before it
+runs; see `pipeline.py`.
 """
 
 from __future__ import annotations
@@ -11,25 +12,28 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
+from functools import partial
 
 import torch
+from torch import Tensor
 
 from cluster.config import EngineConfig
 from cluster.data.results import valid_items, with_errors
 from cluster.engine import progress
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.heads.heads import HeadReader, HeadResult
+from cluster.engine.heads.heads import HeadPositions, HeadReader, HeadResult
 from cluster.engine.images.tower import BadImages, Tower
 from cluster.engine.memory_errors import make_memory_error
 from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.packing import NO_SHARING, Batch, group_by_token_budget, pack
+from cluster.engine.pipeline import Pipeline, Results, RunningBatch
 from cluster.engine.prefix_cache import CachedForward, PrefixCache
+from cluster.engine.transfers import Download
 from cluster.engine.tuning import resolve_forward_tokens
-from cluster.errors import NotFinite, RewardError, ScoringFailed
+from cluster.errors import NotFinite, RewardError
 from cluster.types import SCORING_VERSION, Encoding, ModelInfo, Score, Step
 
 log = logging.getLogger(__name__)
@@ -54,21 +58,23 @@ class BatchScorer:
     config: EngineConfig
     info: ModelInfo
     prefix_cache: PrefixCache
+    pipeline: Pipeline
     head_reader: HeadReader | None
-    compute_rewards: Callable[[Batch, CachedForward | None], list[float]]
+    compute_rewards: Callable[[Batch, CachedForward | None], Tensor]
     longest_scored: int
     tower: Tower | None = None
 
-    def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
-        """Score the tokenized conversations, after checking that the reward head can read them.
+    def start(self, encodings: Sequence[Encoding]) -> Callable[[], Results]:
+        """Launch all batches of `encodings`, and return a function that collects their results.
 
         A custom head may read its reward at a particular token, such as a step separator. A
         conversation without that token gets an error.
         """
         if self.head_reader is None:
-            return self._score_in_batches(encodings)
+            return self._start_batches(encodings)
         readable = [self.head_reader.prepare_encoding(encoding) for encoding in encodings]
-        return with_errors(readable, self._score_in_batches(valid_items(readable)))
+        collect = self._start_batches(valid_items(readable))
+        return lambda: with_errors(readable, collect())
 
     def compute_raw_outputs(self, encodings: Sequence[Encoding]) -> list[float]:
         """Return all outputs of the head before any activation, without using the prefix cache."""
@@ -87,24 +93,32 @@ class BatchScorer:
         if isinstance(self.model, EncoderClassifier):
             return [logits_K.tolist() for logits_K in self.model.compute_logits(batch)]
         if self.head_reader is None:
-            return [[reward] for reward in self.compute_rewards(batch, None)]
-        places = [self.head_reader.find_positions(e.input_ids, e.prompt_len) for e in encodings]
+            return [[reward] for reward in self.compute_rewards(batch, None).tolist()]
+        places = self._find_places(encodings)
+        download = Download(*self.model.compute_head_outputs(batch, places))
         return [
             outputs_RK.flatten().tolist() + gate_GK.flatten().tolist()
-            for outputs_RK, gate_GK in self.model.compute_head_outputs(batch, places)
+            for outputs_RK, gate_GK in _split_head_outputs(download, places)
         ]
 
-    def _score_in_batches(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
-        results: dict[int, Score | RewardError] = {}
-        for indices in self.plan_batches(encodings):
-            scores = self._score_within_memory([encodings[i] for i in indices])
-            results.update(zip(indices, scores, strict=True))
-        return [results[i] for i in range(len(encodings))]
+    def _start_batches(self, encodings: Sequence[Encoding]) -> Callable[[], Results]:
+        started = [
+            (indices, self._start_batch([encodings[i] for i in indices]))
+            for indices in self.plan_batches(encodings)
+        ]
+
+        def collect() -> Results:
+            results: dict[int, Score | RewardError] = {}
+            for indices, collect_batch in started:
+                results.update(zip(indices, collect_batch(), strict=True))
+            return [results[i] for i in range(len(encodings))]
+
+        return collect
 
     def plan_batches(self, encodings: Sequence[Encoding]) -> Iterator[list[int]]:
         """Divide `encodings` into batches within the token budget, and yield each one's indices.
 
-        Score each batch before requesting the next, so that later batches can reuse the prefixes
+        Launch each batch before requesting the next, so that later batches can reuse the prefixes
         that earlier ones added to the prefix cache.
         """
         model = self.model
@@ -118,14 +132,14 @@ class BatchScorer:
             budget = min(budget, model.row_sizes[-1])
         if isinstance(model, EncoderClassifier):  # It groups the sequences by length itself.
             budget = FORWARDS_PER_STEP * self.config.token_budget
-        groups = group_by_token_budget(
-            encodings, model.numerics, budget, self._min_shared_tokens, self._count_cached_tokens
+        return group_by_token_budget(
+            encodings,
+            model.numerics,
+            budget,
+            self._min_shared_tokens,
+            self._count_cached_tokens,
+            lambda: self.pack_batch(encodings).n_unique_tokens <= budget,
         )
-        first = next(groups, [])
-        # Planning slightly overestimates the token count. Do not split a batch that really fits.
-        if len(first) < len(encodings) and self.pack_batch(encodings).n_unique_tokens <= budget:
-            return iter([list(range(len(encodings)))])
-        return chain([first], groups) if first else groups
 
     def pack_batch(self, encodings: Sequence[Encoding]) -> Batch:
         """Pack `encodings` into one batch. Prefixes in the prefix cache will not be recomputed."""
@@ -147,63 +161,99 @@ class BatchScorer:
             n_cached = int(min(n_cached, *places.outputs[:1], *places.gates))
         return n_cached if n_cached >= self._min_shared_tokens else 0
 
-    def _score_within_memory(
-        self, encodings: list[Encoding], store: bool = True
-    ) -> list[Score | RewardError]:
-        """Score one batch. If memory runs out, free the prefix cache, then split the batch.
+    def _start_batch(self, encodings: list[Encoding], store: bool = True) -> Callable[[], Results]:
+        """Launch one batch, and return a function that collects its results.
 
         Args:
             store: Whether to add the batch's keys and values to the prefix cache.
         """
-        scores = run_if_it_fits(self._score_batch, encodings, store)
-        if scores is None and store and self.prefix_cache.max_bytes:
+        self.pipeline.drain(n_left=1)
+        try:
+            if running := run_if_it_fits(self._launch, encodings, store):
+                return self._queue(running, encodings, store)
+            return self._start_with_less_memory(encodings, store)
+        except BadImages as bad:
+            checked = [bad.find_error(encoding) or encoding for encoding in encodings]
+        others = valid_items(checked)
+        collect = self._start_batch(others, store) if others else list
+        return lambda: with_errors(checked, collect())
+
+    def _queue(
+        self, running: RunningBatch, encodings: list[Encoding], store: bool
+    ) -> Callable[[], Results]:
+        self.longest_scored = max([self.longest_scored, *(e.n_tokens for e in encodings)])
+        self.pipeline.add(running, partial(self._finish, running, encodings, store))
+        return partial(self.pipeline.collect, running.results)
+
+    def _start_with_less_memory(
+        self, encodings: list[Encoding], store: bool
+    ) -> Callable[[], Results]:
+        """Launch a batch that ran out of memory: first without the prefix cache, then in halves."""
+        if store and self.prefix_cache.max_bytes:
             is_ordinary = self.pack_batch(encodings).n_unique_tokens <= self.config.token_budget
             self.prefix_cache.clear()
             torch.cuda.empty_cache()
             MemoryLimit(self.config, self.model.device).hold()
-            scores = run_if_it_fits(self._score_batch, encodings, False)
-            if scores is not None and is_ordinary:  # The next batch would not fit either.
-                self.prefix_cache.shrink()
-                log.warning(
-                    "A batch ran out of memory but fit after the prefix cache was cleared, so the "
-                    "cache is reduced to %s for a while. If this happens often, lower "
-                    "prompt_cache_mib or gpu_memory_utilization.",
-                    progress.format_bytes(self.prefix_cache.max_bytes),
-                )
-        if scores is not None:
-            self.longest_scored = max([self.longest_scored, *(e.n_tokens for e in encodings)])
-            return scores
+            if running := run_if_it_fits(self._launch, encodings, False):
+                if is_ordinary:  # The next batch would not fit either.
+                    self._shrink_cache()
+                return self._queue(running, encodings, False)
         if len(encodings) == 1:
-            error = _build_out_of_memory_error(encodings[0], self.longest_scored)
+            error = make_memory_error(encodings[0].n_tokens, self.longest_scored)
             # Under a limit, the longest chat has fit at load.
             is_limited = MemoryLimit(self.config, self.model.device).n_bytes
-            return [error.blame_sample(False) if is_limited else error]
+            return lambda: [error.blame_sample(False) if is_limited else error]
         middle = len(encodings) // 2
-        halves = encodings[:middle], encodings[middle:]
-        return [score for half in halves for score in self._score_within_memory(half, False)]
+        halves = [
+            self._start_batch(half, False) for half in (encodings[:middle], encodings[middle:])
+        ]
+        return lambda: [result for collect in halves for result in collect()]
 
-    def _score_batch(self, encodings: list[Encoding], store: bool) -> list[Score | RewardError]:
-        """Score one batch. A conversation whose result is NaN or infinite is scored again alone."""
+    def _shrink_cache(self) -> None:
+        self.prefix_cache.shrink()
+        log.warning(
+            "A batch ran out of memory but fit after the prefix cache was cleared, so the cache is "
+            "reduced to %s for a while. If this happens often, lower prompt_cache_mib or "
+            "gpu_memory_utilization.",
+            progress.format_bytes(self.prefix_cache.max_bytes),
+        )
+
+    def _launch(self, encodings: list[Encoding], store: bool) -> RunningBatch:
         batch = self.pack_batch(encodings)
-        started = time.perf_counter()
-        try:
-            batch = self._attach_images(batch, encodings)
-        except BadImages as bad:
-            checked = [bad.find_error(encoding) or encoding for encoding in encodings]
-            others = valid_items(checked)
-            return with_errors(checked, self._score_batch(others, store) if others else [])
+        launched_at = time.perf_counter()
+        batch = self._attach_images(batch, encodings)
         with self.prefix_cache.use(batch, encodings, store) as forward:
-            readings = self._run_batch(batch, encodings, forward)
+            if self.head_reader is None:
+                download = Download(self.compute_rewards(batch, forward))
+                read = partial(_read_rewards, download)
+            else:
+                places = self._find_places(encodings)
+                with torch.inference_mode():
+                    download = Download(*self.model.compute_head_outputs(batch, places, forward))
+                read = partial(self._read_custom_head, download, places)
+        return RunningBatch(forward.serial, download, read, launched_at)
+
+    def _finish(self, running: RunningBatch, encodings: list[Encoding], store: bool) -> Results:
+        """Return a batch's results. A conversation whose result is not finite runs again alone."""
+        if running.is_void:
+            return self._start_batch(encodings, store)()
+        is_sound = False
+        try:
+            readings = running.read()
+            is_sound = all(map(_is_finite, readings))
+        finally:
             # Attention multiplies masked values by zero, so a NaN or an infinity also reaches
             # earlier tokens, which other conversations may share.
-            forward.discard = not all(map(_is_finite, readings))
-        forward_s = time.perf_counter() - started
-        results: list[Score | RewardError] = []
+            if not is_sound:
+                self.prefix_cache.retract(running.serial)
+                self.pipeline.void_after(running.serial)
+        forward_s = self.pipeline.measure_s(running)
+        results: Results = []
         for encoding, reading in zip(encodings, readings, strict=True):
             if _is_finite(reading) or len(encodings) == 1:
                 results.append(self._build_score(encoding, reading, forward_s))
             else:
-                results.extend(self._score_batch([encoding], store))
+                results += self._start_batch([encoding], store)()
         return results
 
     def _attach_images(self, batch: Batch, encodings: Sequence[Encoding]) -> Batch:
@@ -213,15 +263,21 @@ class BatchScorer:
             return self.tower.attach_pixels(batch, encodings)
         return self.tower.attach_features(batch, encodings)
 
-    def _run_batch(
-        self, batch: Batch, encodings: Sequence[Encoding], forward: CachedForward | None
+    def _find_places(self, encodings: Sequence[Encoding]) -> list[HeadPositions]:
+        assert self.head_reader is not None
+        return [self.head_reader.find_positions(e.input_ids, e.prompt_len) for e in encodings]
+
+    def _read_custom_head(
+        self, download: Download, places: list[HeadPositions]
     ) -> list[HeadResult]:
-        """Run one batch, and return the head's result for each conversation."""
-        if self.head_reader is None:
-            return list(map(HeadResult, self.compute_rewards(batch, forward)))
-        places = [self.head_reader.find_positions(e.input_ids, e.prompt_len) for e in encodings]
-        with torch.inference_mode():
-            return self.model.run_custom_head(batch, places, forward.wrap if forward else None)
+        head = self.model.custom_head
+        assert head is not None
+        return [
+            head.compute_result(
+                outputs_RK.to(self.model.head_dtype).double().numpy(), gate_GK.double().numpy()
+            )
+            for outputs_RK, gate_GK in _split_head_outputs(download, places)
+        ]
 
     def _build_score(
         self, encoding: Encoding, reading: HeadResult, forward_s: float
@@ -265,5 +321,15 @@ def _is_finite(reading: HeadResult) -> bool:
     return all(map(math.isfinite, reading.numbers))
 
 
-def _build_out_of_memory_error(encoding: Encoding, longest_scored: int) -> ScoringFailed:
-    return make_memory_error(encoding.n_tokens, longest_scored)
+def _read_rewards(download: Download) -> list[HeadResult]:
+    [rewards_N] = download.read()
+    return list(map(HeadResult, rewards_N.tolist()))
+
+
+def _split_head_outputs(
+    download: Download, places: Sequence[HeadPositions]
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the outputs of a custom head, and those of its gate, for each conversation."""
+    outputs_RK, gates_GK = download.read()
+    outputs = torch.split(outputs_RK, [len(at.outputs) for at in places])
+    return zip(outputs, torch.split(gates_GK, [len(at.gates) for at in places]), strict=True)

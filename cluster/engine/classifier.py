@@ -11,7 +11,7 @@ Shape legend: B sequences of one forward pass, L padded length, K labels.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -20,7 +20,6 @@ import torch
 from torch import Tensor, nn
 
 from cluster.config import EngineConfig
-from cluster.engine.attention import AttentionFn
 from cluster.engine.checkpoint.labels import list_label_names, select_label
 from cluster.engine.checkpoint.model_files import read_config_json
 from cluster.engine.device import compute_dtype, resolve_device
@@ -30,6 +29,7 @@ from cluster.engine.loading.loading import load_module
 from cluster.engine.model.model import PackedRewardModel, unpack_sequences
 from cluster.engine.model.packed_bert import PACKED_TYPES, PackedBert
 from cluster.engine.packing import Batch
+from cluster.engine.prefix_cache import CachedForward
 from cluster.engine.progress import heartbeat
 from cluster.engine.self_checks import MAX_RELATIVE_ERROR, locate_layers
 from cluster.types import ForwardPath, TokenIds
@@ -150,9 +150,7 @@ class EncoderClassifier(PackedRewardModel):
         An encoder model applies its classification head in its own forward pass, so any head works.
         """
 
-    def forward(
-        self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None = None
-    ) -> Tensor:
+    def forward(self, batch: Batch, cache: CachedForward | None = None) -> Tensor:
         return torch.stack(list(map(self._select_reward, self.compute_logits(batch))))
 
     def compute_logits(self, batch: Batch) -> list[Tensor]:

@@ -3,17 +3,17 @@
 `select_execution_plan` is the one place that configures a `PackedRewardModel` for inference. Each
 step tries its best option first. If that option fails a self-check, runs out of memory or cannot be
 built, the step records the reason and tries the next one. The other steps keep their choices. A
-lack of memory is reported as such, and never switches a FlashAttention version off for the process.
+lack of memory is reported as such. CUDA graphs are captured last, once the prefix cache exists.
 
 | step | options, best first |
 |---|---|
 | scan of recurrent layers | native or fla, torch, Transformers without packing |
-| attention | FlashAttention 3 or 4, `varlen` or `tiled`, `eager`, Transformers without packing |
+| attention | `tree` and `varlen`, or `tiled`; `eager`, Transformers without packing |
 | layers | fused with Triton or native kernels, fused in plain torch, Transformers' layers |
 | norms and MLPs in Transformers' layers | Triton or native kernels, Transformers' modules |
-| batch invariance | shared prefixes, none, Transformers' norms and MLPs, one conversation a pass |
+| batch invariance | little padding, `varlen`, no shared prefixes, plain kernels, one chat a pass |
 | images | packed, Transformers without packing |
-| compilation, CUDA graphs | on if configured, off |
+| compilation | on if configured, off |
 """
 
 from __future__ import annotations
@@ -27,7 +27,12 @@ from torch import nn
 
 from cluster.config import EngineConfig, Layers
 from cluster.engine import progress, self_checks
-from cluster.engine.attention import flash_versions, resolve_backend, tiled, varlen
+from cluster.engine.attention_choice import (
+    describe_attention,
+    report_slow_attention,
+    select_attention,
+    use_varlen_if_invariant,
+)
 from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers
 from cluster.engine.invariance import (
     GPU_ROW_STEP,
@@ -60,9 +65,8 @@ from cluster.engine.model.rope_scaling import find_rope_switch_length
 from cluster.engine.out_of_memory import NO_MEMORY_TO_CHECK, is_out_of_memory, run_if_it_fits
 from cluster.engine.padding import round_up_to_bucket
 from cluster.engine.recurrence.layers import list_scan_choices
-from cluster.engine.self_checks.reduced_model import TRIAL_SOFTCAP
 from cluster.engine.tuning import largest_forward
-from cluster.errors import ModelRefused, install_hint
+from cluster.errors import install_hint
 
 NATIVE_ROW_STEP = 8
 """With the native CPU matmul, batches are padded to a multiple of this many tokens."""
@@ -78,10 +82,10 @@ class ExecutionPlan:
     layers: str
     attention: str
     shares_prefixes: bool
-    cuda_graph_rows: int
     fallbacks: tuple[str, ...]
     scan: str | None = None
     module_kernels: str | None = None
+    cuda_graph_rows: int = 0
 
     def __str__(self) -> str:
         parts = [f"{self.layers} layers", f"{self.attention} attention"]
@@ -121,16 +125,14 @@ def select_execution_plan(
     enforce_batch_invariance(model, max_tokens)
     if check_images and model.numerics != "reference" and (reason := check_images()):
         self_checks.stop_packing(model, max_tokens, reason)
-    _report_slow_attention(model, max_tokens)
+    report_slow_attention(model, max_tokens)
     is_packed = model.numerics != "reference"
     is_compiled = config.layers == "compiled" and is_packed and _compile(model, max_tokens)
-    self_checks.enable_cuda_graphs(model, config.cuda_graph_rows, max_tokens)
     layers = "compiled" if is_compiled else "Transformers"
     return ExecutionPlan(
         layers=f"fused {model.fused_layers.kernels}" if model.fused_layers else layers,
-        attention=_describe_attention(model),
+        attention=describe_attention(model),
         shares_prefixes=model.shares_prefixes,
-        cuda_graph_rows=max(model.graphs, default=0),
         fallbacks=tuple(model.fallbacks),
         scan=model.scan,
         module_kernels=str(model.module_kernels) if model.module_kernels else None,
@@ -154,19 +156,7 @@ def _select_attention(model: PackedRewardModel, max_tokens: int) -> None:
             self_checks.require_transformers_forward(model, max_tokens)
             self_checks.stop_packing(model, max_tokens, reason)
             return
-        # Without `num_splits`, FlashAttention 3 splits the keys by what else is in the batch.
-        if _resolve_backend_name(model) == "varlen" and not (
-            model.numerics == "invariant" and varlen.is_torch_outdated()
-        ):
-            flash_versions.activate_newest(model.device)
-        rejected: dict[str, str] = {}
-        while reason := _check_attention(model, max_tokens):
-            rejected[_describe_attention(model)] = reason
-            if not _use_default_flash_attention(model) and not _use_eager_attention(model):
-                self_checks.stop_packing(model, max_tokens, next(iter(rejected.values())))
-                return
-    for name, reason in rejected.items():
-        model.record_fallback(f"The attention backend {name} failed its self-check: {reason}")
+        select_attention(model, max_tokens)
 
 
 def _select_scan(model: PackedRewardModel) -> str | None:
@@ -192,94 +182,6 @@ def _select_scan(model: PackedRewardModel) -> str | None:
             f"The recurrent layers are slow without fla; run: {install_hint('fla')}"
         )
     return None
-
-
-def _check_attention(model: PackedRewardModel, max_tokens: int) -> str | None:
-    """Return why the model's attention backend cannot be used, or None if it can."""
-    is_varlen = _resolve_backend_name(model) == "varlen"
-    try:
-        reason = self_checks.check_packing(model, max_tokens)
-    except ModelRefused as error:
-        # FlashAttention 3 and 4 also replace the kernel of the Transformers forward pass.
-        if is_varlen and flash_versions.get_active_version():
-            return error.message
-        raise
-    if reason or not is_varlen:
-        return reason
-    try:
-        return _check_varlen_kernels(model, max_tokens)
-    except Exception as error:  # Optional kernel packages raise many types.
-        if is_out_of_memory(error):
-            raise
-        return self_checks.summarize_error(error)
-
-
-@torch.inference_mode()
-def _check_varlen_kernels(model: PackedRewardModel, max_tokens: int) -> str | None:
-    calls = self_checks.trace_attention(model, max_tokens)
-    layers = [layer for layer, size in calls if not varlen.explain_unsupported(layer, size)]
-    for cap in {None if layer.softcap is None else TRIAL_SOFTCAP for layer in layers}:
-        if not self_checks.is_attention_accurate(model, max_tokens, cap):
-            return "attention outputs differ from float32 attention by more than rounding"
-        depth = varlen.CASCADE_DEPTH
-        if max_tokens > depth and not varlen.is_cascade_correct(model.device, model.dtype, cap):
-            return f"attention outputs are wrong for conversations of over {depth} tokens"
-    return None
-
-
-@torch.inference_mode()
-def _report_slow_attention(model: PackedRewardModel, max_tokens: int) -> None:
-    """Record the layers that `varlen` passes on to `eager`. If those are all, select `eager`."""
-    if model.numerics == "reference" or _resolve_backend_name(model) != "varlen":
-        return
-    calls = self_checks.trace_attention(model, max_tokens)
-    reasons = [reason for call in calls if (reason := varlen.explain_unsupported(*call))]
-    if reasons:
-        model.record_fallback(
-            f"{len(reasons)} of {len(calls)} layers use eager attention, which is much slower: "
-            f"{reasons[0]}"
-        )
-    if len(reasons) == len(calls):
-        model.attention = "eager"
-    elif varlen.is_torch_outdated():
-        model.record_fallback(
-            f"Attention copies its keys for every query head, and batch invariance rules out "
-            f"FlashAttention 3 and 4, with torch {torch.__version__}. To avoid that, run the "
-            "service in an environment of its own with torch 2.13 or later; leave a trainer's "
-            "torch as it is"
-        )
-    elif model.n_devices == 1 and (advice := flash_versions.advise_newer(model.device)):
-        model.record_fallback(advice)
-
-
-def _use_default_flash_attention(model: PackedRewardModel) -> bool:
-    """Switch from FlashAttention 3 or 4 to version 2, and return whether anything changed."""
-    if _resolve_backend_name(model) != "varlen" or not flash_versions.get_active_version():
-        return False
-    flash_versions.restore_default()
-    return True
-
-
-def _use_eager_attention(model: PackedRewardModel) -> bool:
-    """Switch from the `varlen` backend to `eager`, and return whether anything changed."""
-    # `tiled` checks its kernels and falls back by itself.
-    if _resolve_backend_name(model) != "varlen":
-        return False
-    model.attention = "eager"
-    return True
-
-
-def _resolve_backend_name(model: PackedRewardModel) -> str:
-    return resolve_backend(model.attention, model.device, model.dtype)
-
-
-def _describe_attention(model: PackedRewardModel) -> str:
-    if model.numerics == "reference":
-        return model.transformers_attention
-    name = _resolve_backend_name(model)
-    if name == "varlen":
-        return f"varlen ({flash_versions.get_active_version() or 'FA2'})"
-    return "eager" if name == "tiled" and not tiled.is_available(model.dtype) else name
 
 
 def configure_layers(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> None:
@@ -467,21 +369,19 @@ def _disable_until_invariant(model: PackedRewardModel, max_tokens: int) -> None:
         if passed is None:
             _halve_row_sizes(model)
             continue
-        attention = _describe_attention(model)
+        if _pad_more(model):
+            continue
+        if use_varlen_if_invariant(model, max_tokens):
+            return
         fused = model.fused_layers
-        if _use_default_flash_attention(model):
-            model.record_fallback(
-                f"The attention backend {attention} is not batch-invariant on this device; using "
-                "FlashAttention 2"
-            )
-        elif run_if_it_fits(self_checks.is_batch_invariant, model, max_tokens, False):
+        if run_if_it_fits(self_checks.is_batch_invariant, model, max_tokens, False):
             model.shares_prefixes = False
             model.record_fallback(
                 "Prefix sharing is disabled: on this device, it changes the rounding of attention "
                 "and breaks batch invariance; set `numerics: fast` to enable it"
             )
             return
-        elif fused is not None and fused.kernels != "torch":
+        if fused is not None and fused.kernels != "torch":
             model.record_fallback(
                 f"The fused layers with {fused.kernels} kernels are not batch-invariant on this "
                 "device; trying plain torch kernels"
@@ -492,6 +392,15 @@ def _disable_until_invariant(model: PackedRewardModel, max_tokens: int) -> None:
             model.module_kernels = None
         elif not _unfuse_adapter(model, model.row_sizes[-1]):
             _disable_batching(model, "the batch invariance self-check failed on this device")
+
+
+def _pad_more(model: PackedRewardModel) -> bool:
+    """On a GPU, keep only the multiples of `GPU_ROW_STEP`, and return whether that is a change."""
+    coarse = tuple(size for size in model.row_sizes if not size % GPU_ROW_STEP)
+    if model.device.type == "cpu" or coarse in ((), model.row_sizes):
+        return False
+    model.row_sizes = coarse
+    return True
 
 
 def _halve_row_sizes(model: PackedRewardModel) -> None:

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from cluster.config import EngineConfig, find_conflicts
-from cluster.engine.attention.varlen import CASCADE_DEPTH
 from cluster.engine.checkpoint import load_config, resolve_load_dtype
 from cluster.engine.checkpoint.formats import is_gemma4
 from cluster.engine.device import resolve_device
@@ -33,6 +32,7 @@ from cluster.engine.loading.memory import estimate_weight_bytes, list_loaded_ten
 from cluster.engine.memory_limit import GIB, MIB, MemoryLimit, count_overhead_bytes
 from cluster.engine.model.llama_layers import FAMILIES
 from cluster.engine.model.rope_scaling import find_rope_switch_length
+from cluster.engine.self_checks.batch_invariance import LONG_PROMPT_TOKENS
 from cluster.errors import ModelRefused
 
 DEFAULT_CACHE_BYTES = 3 * GIB // 4
@@ -102,7 +102,7 @@ class _Model:
             mib = config.prompt_cache_mib
             cache = DEFAULT_CACHE_BYTES + gaps if mib is None else mib * MIB
         is_fused = self.is_fused(config)
-        n_trial = min(self.longest(config), CASCADE_DEPTH) + TRIAL_TOKENS
+        n_trial = min(self.longest(config), LONG_PROMPT_TOKENS) + TRIAL_TOKENS
         forward = max(
             estimate_activation_bytes(config, text, config.token_budget) + cache,
             estimate_chat_bytes(config, text, max(self.longest(config), n_trial), is_fused),

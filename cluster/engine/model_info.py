@@ -8,7 +8,7 @@ from dataclasses import replace
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.attention import flash_versions, tiled
+from cluster.engine.attention import tiled
 from cluster.engine.checkpoint.revisions import describe_head_settings
 from cluster.engine.device import compute_dtype, list_device_fallbacks
 from cluster.engine.encoding.encoder import ChatEncoder
@@ -23,7 +23,8 @@ def _describe_hardware(model: PackedRewardModel) -> str:
     if model.device.type == "cuda":
         parts = [torch.cuda.get_device_name(model.device)]
         parts[0] = parts[0] if model.n_devices == 1 else f"{model.n_devices} x {parts[0]}"
-        parts += filter(None, [flash_versions.get_active_version()])
+        is_tree = model.attention == "tree" and model.numerics != "reference"
+        parts += ["tree attention"] if is_tree else []
     else:
         parts = [f"{model.device.type} {torch.backends.cpu.get_cpu_capability()}"]
         if model.numerics != "reference" and tiled.is_available(model.dtype):

@@ -49,7 +49,7 @@ class OfflineScorer:
             ModelRefused: The checkpoint cannot be scored correctly.
             ConfigError: The settings are invalid.
         """
-        return cls(Engine.load(config))
+        return cls(Engine.load(config, is_offline=True))
 
     @property
     def info(self) -> ModelInfo:

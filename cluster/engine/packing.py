@@ -163,6 +163,7 @@ def group_by_token_budget(
     token_budget: int,
     min_shared_tokens: int = 16,
     cached: Callable[[Encoding], int] = lambda _: 0,
+    all_fit: Callable[[], bool] = lambda: False,
 ) -> Iterator[list[int]]:
     """Split `encodings` into batches of at most `token_budget` computed tokens; yield the indices.
 
@@ -173,6 +174,8 @@ def group_by_token_budget(
     Args:
         cached: Returns the length of an encoding's cached prefix. It is called lazily, so if the
             caller runs each batch before requesting the next, later batches get its cache hits.
+        all_fit: Returns whether all encodings fit one batch. Planning slightly overestimates the
+            token count, so it asks before it splits a call that may fit.
     """
     min_shared = NO_SHARING if numerics == "reference" else min_shared_tokens
     group: list[int] = []
@@ -180,7 +183,9 @@ def group_by_token_budget(
     oversized = False
     previous_cached = 0
     previous: TokenIds = np.zeros(0, np.int32)
-    for sequence in _deduplicate([encoding.input_ids for encoding in encodings]):
+    sequences = _deduplicate([encoding.input_ids for encoding in encodings])
+    is_first = True
+    for sequence in sequences:
         members = [encodings[i] for i in sequence.indices]
         n_cached = min(map(cached, members))
         # The tree may stop up to min_shared - 1 tokens short of the common prefix.
@@ -188,7 +193,11 @@ def group_by_token_budget(
         shared = max(0, shared - n_cached) if n_cached == previous_cached else 0
         cost = len(sequence.ids) - n_cached - shared
         if group and spent + cost - (shared if oversized else 0) > token_budget:
+            if is_first and _may_fit(sequences, encodings, token_budget, cached) and all_fit():
+                yield list(range(len(encodings)))
+                return
             yield group
+            is_first = False
             group = []
             spent = 0
             n_cached = min(map(cached, members))
@@ -200,6 +209,24 @@ def group_by_token_budget(
         previous_cached = n_cached
     if group:
         yield group
+
+
+def _may_fit(
+    sequences: Sequence[_Sequence],
+    encodings: Sequence[Encoding],
+    token_budget: int,
+    cached: Callable[[Encoding], int],
+) -> bool:
+    """Return whether the sorted `sequences` fit the budget if every common token is shared."""
+    previous: TokenIds = np.zeros(0, np.int32)
+    for sequence in sequences:
+        n_cached = min(cached(encodings[i]) for i in sequence.indices)
+        n_known = max(n_cached, count_common_prefix(previous, sequence.ids))
+        token_budget -= len(sequence.ids) - n_known
+        if token_budget < 0:
+            return False
+        previous = sequence.ids
+    return True
 
 
 def count_common_prefix(a: TokenIds, b: TokenIds) -> int:

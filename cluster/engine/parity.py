@@ -27,6 +27,7 @@ import numpy as np
 
 from cluster.config import EngineConfig
 from cluster.engine import progress
+from cluster.engine.attention import GPU_KERNELS
 from cluster.engine.checkpoint import resolve_bos_policy, resolve_input_format, resolve_load_dtype
 from cluster.engine.checkpoint.head_detection import resolve_custom_head
 from cluster.engine.checkpoint.model_files import download, pin
@@ -289,7 +290,7 @@ def verify(config: EngineConfig) -> VerifyReport:
     gc.collect()
     if config.numerics == "reference" or config.dtype == "float32":
         return report
-    attention = "auto" if config.attention == "varlen" else config.attention
+    attention = "auto" if config.attention in GPU_KERNELS else config.attention
     in_float32 = replace(config, dtype="float32", compute="model", attention=attention)
     needed_bytes = estimate_weight_bytes(in_float32)
     available_bytes = read_free_bytes(report.info.device)

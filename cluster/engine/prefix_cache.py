@@ -4,8 +4,10 @@ A conversation reuses its longest cached prefix, whether that is a system prompt
 or a whole prompt. Attention does not depend on where a sequence is split, so in `invariant`
 numerics a hit is bitwise equal to a miss.
 
-Each layer has one pool tensor with a slot per token. A forward pass reads it with one gather and
-writes it with one scatter, whatever the batch holds. The cache is not thread-safe.
+Each layer has one pool tensor with a slot per token. `tree` attention reads the pool in place. For
+other backends, a layer reads it with one gather and writes it with one scatter. All of that runs in
+the order of its launch, so a slot may be reused while the device still reads it. The cache is not
+thread-safe.
 
 Shape legend: C cached tokens of a batch, T computed tokens, K key/value heads, D head size.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from math import prod
 from typing import NamedTuple
 
@@ -22,9 +25,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from cluster.engine.attention import AttentionFn, LayerAttention, upload
+from cluster.engine.attention import AttentionFn, LayerAttention
+from cluster.engine.attention.tree import CacheSlots
 from cluster.engine.packing import Batch, IntArray, Segment
 from cluster.engine.prefix_tree import Node, PrefixTree, match_prefix
+from cluster.engine.transfers import upload
 from cluster.types import Encoding, PromptCacheStats, TokenIds
 
 RECOVERY_CALLS = 64
@@ -61,9 +66,10 @@ class _Storage:
     withheld_bytes: int = 0
     recovery_calls: int = RECOVERY_CALLS
     calls_since_shrinking: int = 0
+    n_forwards: int = 0
 
     def reset(self) -> None:
-        self.tree.clear()
+        self.tree.drop_since(0)
         self.pools = {}
         self.tree = PrefixTree(
             self.max_bytes // count_bytes_per_token(self.layout) if self.layout else 0
@@ -125,10 +131,21 @@ class PrefixCache:
         """Drop all prefixes, including those of other adapters, and free the device memory."""
         self._storage.reset()
 
-    def allocate(self) -> None:
-        """Take the cache's memory now, instead of at the next batch."""
+    def forget(self) -> None:
+        """Drop all prefixes, including those of other adapters, but keep the device memory."""
+        self.retract(0)
+
+    def retract(self, serial: int) -> None:
+        """Drop the tokens of the forward pass with this `CachedForward.serial`, and later ones."""
+        self._storage.tree.drop_since(serial)
+
+    def allocate(self, fill: float | None = None) -> None:
+        """Take the cache's memory now, instead of at the next batch, and optionally fill it."""
         if self.max_bytes:
             self._storage.allocate()
+        if fill is not None:
+            for pool in self._storage.pools.values():
+                pool.fill_(fill)
 
     def resize(self, max_bytes: int) -> None:
         """Clear the cache and change its size limit."""
@@ -160,8 +177,8 @@ class PrefixCache:
         """Yield the object through which the forward pass of `batch` reads and writes the cache.
 
         `batch` must have been packed from `encodings`. With `store`, the batch's computed tokens
-        are added to the cache when the `with` block ends, unless the block raises or sets
-        `CachedForward.discard`.
+        are added to the cache when the `with` block ends, unless the block raises. The device may
+        still be computing them; see `retract`.
         """
         storage = self._storage
         tree = self._storage.tree
@@ -175,18 +192,16 @@ class PrefixCache:
         for segment, slots in assigned:
             row = segment.start - batch.n_cached
             write_T[row : row + len(slots)] = slots
-        forward = CachedForward(storage.pools, read_C, write_T)
+        storage.n_forwards += 1
+        forward = CachedForward(storage.pools, read_C, write_T, storage.n_forwards)
         try:
             yield forward
         except BaseException:
             tree.release(reserved)
             raise
-        if forward.discard:
-            tree.release(reserved)
-            assigned = []
         for segment, slots in assigned:
             ids = encodings[segment.sequence].input_ids[: segment.depth + len(slots)]
-            tree.insert(self._root, ids, slots)
+            tree.insert(self._root, ids, slots, forward.serial)
         self._set_layout_once(forward.layout)
         self._update_stats(batch)
 
@@ -250,51 +265,82 @@ class CachedForward:
 
     Attributes:
         layout: The shape, dtype and device of one token's keys and values in each layer so far.
-        discard: Set this to keep the new tokens out of the cache.
+        serial: The number of this forward pass among those that have used the cache.
     """
 
-    def __init__(self, pools: Mapping[int, Tensor], read_C: IntArray, write_T: IntArray) -> None:
+    def __init__(
+        self, pools: Mapping[int, Tensor], read_C: IntArray, write_T: IntArray, serial: int
+    ) -> None:
         self.layout: dict[int, SlotFormat] = {}
-        self.discard = False
+        self.serial = serial
         self._pools = pools
-        self._slots = read_C, write_T
+        self._read_C = read_C
+        self._write_T = write_T
 
-    def wrap(self, attend: AttentionFn) -> AttentionFn:
-        """Wrap `attend` so that it prepends the cached keys and values, and stores the new ones."""
-        n_read, n_written = map(len, self._slots)
+    def locate(self, n_layers: int) -> CacheSlots:
+        """Return what `tree` attention needs to read and write the cache in place."""
+        pools = self._pools
+        addresses = [pools[i].data_ptr() if i in pools else 0 for i in range(n_layers)]
+        return CacheSlots(self._read_C, self._write_T, np.array(addresses, np.int64))
+
+    def read(self, layer: int) -> Tensor:
+        """Return a row for each of the batch's cached tokens: its keys, then its values."""
+        read_C, _ = self._uploaded_slots
+        return self._pools[layer].index_select(0, read_C).flatten(1)
+
+    @cached_property
+    def _uploaded_slots(self) -> tuple[Tensor, ...]:
+        slots = self._read_C, self._write_T
+        device = next(iter(self._pools.values())).device
+        return torch.split(upload(np.concatenate(slots), device), [*map(len, slots)])
+
+    def wrap(self, attend: AttentionFn, is_in_place: bool = False) -> AttentionFn:
+        """Wrap `attend` so that it prepends the cached keys and values, and stores the new ones.
+
+        Args:
+            is_in_place: Whether `attend` uses the cache itself, except in recurrent layers. The
+                wrapper then only checks that each pool suits its layer.
+        """
         unused = dict(self._pools)
-        if n_read or n_written:
-            device = next(iter(self._pools.values())).device
-            slots = upload(np.concatenate(self._slots), device)
-            read_C = slots[:n_read]
-            write_T = slots[n_read:]
 
         def attend_with_cache(
             query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
         ) -> Tensor:
-            n_kv, n_rows, size = key_KTD.shape
-            if layer.recurrence is None:
-                axis = 1
-                shape = 2 * n_kv, size
-            else:  # Its keys and values have one head each, of different sizes.
-                axis = 2
-                shape = n_kv, size + value_KTD.shape[2]
-            self.layout[layer.layer] = SlotFormat(shape, key_KTD.dtype, key_KTD.device)
-            if not n_read and not n_written:
-                return attend(query_HTD, key_KTD, value_KTD, layer)
-            if (pool := unused.pop(layer.layer, None)) is None:
-                raise LookupError(
-                    f"layer {layer.layer} ran attention twice or has no KV storage; the prefix "
-                    "cache requires each layer to call attention exactly once per forward pass"
-                )
-            states = pool.new_empty(n_read + n_rows, *shape)
-            if n_read:
-                torch.index_select(pool, 0, read_C, out=states[:n_read])
-            parts = [key_KTD.transpose(0, 1), value_KTD.transpose(0, 1)]
-            torch.cat(parts, axis, out=states[n_read:])
-            if n_written:
-                pool.index_copy_(0, write_T, states[n_read : n_read + n_written])
-            key, value = torch.split(states, [part.shape[axis] for part in parts], axis)
-            return attend(query_HTD, key.transpose(0, 1), value.transpose(0, 1), layer)
+            slot = _describe_slot(key_KTD, value_KTD, layer)
+            self.layout[layer.layer] = slot
+            if len(self._read_C) or len(self._write_T):
+                pool = unused.pop(layer.layer, None)
+                if pool is None or (pool.shape[1:], pool.dtype, pool.device) != slot:
+                    raise LookupError(
+                        f"layer {layer.layer} ran attention twice or has no KV storage; the prefix "
+                        "cache requires each layer to call attention exactly once per forward pass"
+                    )
+                if layer.recurrence is not None or not is_in_place:
+                    key_KTD, value_KTD = self._copy(pool, key_KTD, value_KTD, layer)
+            return attend(query_HTD, key_KTD, value_KTD, layer)
 
         return attend_with_cache
+
+    def _copy(
+        self, pool: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
+    ) -> tuple[Tensor, Tensor]:
+        """Store the new keys and values, and return them after the cached ones."""
+        read_C, write_T = self._uploaded_slots
+        n_read = len(read_C)
+        states = pool.new_empty(n_read + key_KTD.shape[1], *pool.shape[1:])
+        if n_read:
+            torch.index_select(pool, 0, read_C, out=states[:n_read])
+        axis = 1 if layer.recurrence is None else 2
+        parts = [key_KTD.transpose(0, 1), value_KTD.transpose(0, 1)]
+        torch.cat(parts, axis, out=states[n_read:])
+        if len(write_T):
+            pool.index_copy_(0, write_T, states[n_read : n_read + len(write_T)])
+        key, value = torch.split(states, [part.shape[axis] for part in parts], axis)
+        return key.transpose(0, 1), value.transpose(0, 1)
+
+
+def _describe_slot(key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention) -> SlotFormat:
+    n_kv, _, size = key_KTD.shape
+    # A recurrent layer's keys and values have one head each, of different sizes.
+    shape = (2 * n_kv, size) if layer.recurrence is None else (n_kv, size + value_KTD.shape[2])
+    return SlotFormat(shape, key_KTD.dtype, key_KTD.device)

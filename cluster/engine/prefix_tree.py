@@ -1,7 +1,8 @@
 """The index of the prefix cache: a radix tree from token prefixes to slots of the KV pool.
 
-Invariants: a slot is free, reserved by a running forward pass, or in exactly one node; and a node
-was used at least as recently as its children, so evicting the oldest leaf is LRU eviction.
+Invariants: a slot is free, reserved by a forward pass that is being launched, or in exactly one
+node; and a node was used at least as recently as its children, so evicting the oldest leaf is LRU
+eviction.
 """
 
 from __future__ import annotations
@@ -24,12 +25,14 @@ whose cache has room for very many tokens."""
 class Node:
     """A radix tree node: consecutive cached tokens and the KV cache slot of each.
 
-    A root has no tokens. `children` maps each child's first token id to that child.
+    A root has no tokens. `children` maps each child's first token id to that child. `serial` is
+    the number of the forward pass that computed the tokens, which is never below the parent's.
     """
 
     ids: TokenIds = field(default_factory=lambda: np.zeros(0, np.int32))
     slots: IntArray = field(default_factory=lambda: np.zeros(0, np.int64))
     parent: Node | None = None
+    serial: int = 0
     children: dict[int, Node] = field(default_factory=dict)
 
 
@@ -103,7 +106,7 @@ class PrefixTree:
         self._free[self._n_free : self._n_free + len(slots)] = slots[::-1]
         self._n_free += len(slots)
 
-    def insert(self, root: Node, ids: TokenIds, slots: IntArray) -> None:
+    def insert(self, root: Node, ids: TokenIds, slots: IntArray, serial: int) -> None:
         """Add the token sequence `ids` to the prefix cache, under `root`.
 
         `slots` are reserved KV cache slots that hold the last `len(slots)` tokens of `ids`. If one
@@ -119,18 +122,19 @@ class PrefixTree:
         if unmatched := sum(len(node.ids) for node in path) - length:
             path[-1] = self._split(path[-1], len(path[-1].ids) - unmatched)
         parent = path[-1] if path else root
-        leaf = Node(ids[length:].copy(), slots[n_known:].copy(), parent)
+        leaf = Node(ids[length:].copy(), slots[n_known:].copy(), parent, serial)
         parent.children[int(leaf.ids[0])] = leaf
         self.touch([*path, leaf])
 
-    def clear(self) -> None:
-        for node in list(self._nodes):
+    def drop_since(self, serial: int) -> None:
+        """Drop the tokens of the forward pass `serial` and of all later ones."""
+        for node in [node for node in self._nodes if node.serial >= serial]:
             self._truncate(node, 0)
 
     def _split(self, node: Node, length: int) -> Node:
         """Move the first `length` tokens of `node` into a new parent, and return that parent."""
         assert node.parent is not None
-        head = Node(node.ids[:length].copy(), node.slots[:length].copy(), node.parent)
+        head = Node(node.ids[:length].copy(), node.slots[:length].copy(), node.parent, node.serial)
         node.parent.children[int(head.ids[0])] = head
         node.ids = node.ids[length:].copy()
         node.slots = node.slots[length:].copy()

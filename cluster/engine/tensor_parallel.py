@@ -21,7 +21,7 @@ import sys
 import traceback
 import weakref
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
@@ -35,6 +35,7 @@ import torch
 import torch.distributed
 
 from cluster.config import EngineConfig
+from cluster.engine.attention_choice import record_rejections, select_for_ranks
 from cluster.engine.device import compute_dtype, configure_cublas, resolve_device
 from cluster.engine.fp8 import FP8, require_fp8_matmul
 from cluster.engine.invariance import transpose_weights
@@ -52,6 +53,7 @@ from cluster.engine.self_checks import (
     limit_layers,
     locate_layers,
     measure_relative_error,
+    trace_attention,
 )
 from cluster.engine.sharding import plan_shards, shard_module
 from cluster.engine.torch_private import require_private
@@ -119,8 +121,13 @@ def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
     bound = MAX_RELATIVE_ERROR[FP8 if fp8 else whole.dtype]
     with torch.inference_mode(), limit_layers(module, n_first):
         expected_ND = whole.compute_pooled(batch).float()
-    workers = RankWorkers(config)
+        calls = trace_attention(whole, max_tokens) if device.type == "cuda" else []
+    attention, rejected = select_for_ranks(
+        config.attention, calls, device, compute_dtype(config, device)
+    )
+    workers = RankWorkers(replace(config, attention=attention))
     model = workers.load_shards(module)
+    record_rejections(model, rejected)
     with torch.inference_mode(), limit_layers(module, n_first):
         deviation = measure_relative_error(model.compute_pooled(batch).cpu(), expected_ND)
     if deviation > bound:

@@ -23,6 +23,10 @@ slower, because its activations do not fit the CPU's cache."""
 CACHE_SHARE = 0.25
 """The prefix cache's default share of the memory that is free once the weights are loaded. The rest
 is for activations, and for a second copy of the weights during a rolling update."""
+MAX_CACHE_TOKENS = 2**22
+"""The most tokens of a prefix cache whose size is not set: about those of a full request queue."""
+OFFLINE_CACHE_BATCHES = 4
+"""An `OfflineScorer` gets each group in one call, so by default it caches only a few batches."""
 MAX_CPU_CACHE_BYTES = 256 * 2**20
 MIN_LIMITED_CACHE_BYTES = 16 * 2**20
 
@@ -38,6 +42,14 @@ def largest_forward(config: EngineConfig, device: torch.device, max_tokens: int)
     """Return the most tokens that one matmul should process. A larger batch is split in pieces."""
     tokens = resolve_forward_tokens(config, device)
     return max(tokens, max_tokens) if device.type == "cpu" else tokens
+
+
+def count_useful_tokens(config: EngineConfig, is_offline: bool) -> int:
+    """Return the most tokens that the prefix cache on a GPU takes, unless its size is set."""
+    is_sized = config.gpu_memory_utilization or config.max_memory_gib
+    if is_offline and not is_sized:
+        return OFFLINE_CACHE_BATCHES * config.token_budget
+    return MAX_CACHE_TOKENS
 
 
 def resolve_prefix_cache_bytes(
@@ -65,8 +77,16 @@ def resolve_prefix_cache_bytes(
         return int(CACHE_SHARE * free)
     else:
         unused = (1 - config.gpu_memory_utilization) * torch.cuda.mem_get_info(device)[1]
-    # A forward pass copies the cached tokens that it reads, one layer at a time.
+        unused += _count_graph_scratch_bytes(device)
+    # Except in `tree` attention, a layer copies the cached tokens that it reads.
     return max(small, int((free - unused - activation_bytes) * n_layers / (n_layers + 1)))
+
+
+def _count_graph_scratch_bytes(device: torch.device) -> int:
+    """Return the memory that torch counts as free, although only CUDA graphs can use it."""
+    segments = (each for each in torch.cuda.memory_snapshot() if any(each["segment_pool_id"]))
+    own = (each for each in segments if each["device"] == (device.index or 0))
+    return sum(each["total_size"] - each["allocated_size"] for each in own)
 
 
 @torch.inference_mode()
@@ -118,7 +138,8 @@ def fits_largest_image(tower: Tower | None, max_tokens: int) -> bool:
 
 @torch.inference_mode()
 def _fits(model: PackedRewardModel, batch: Batch) -> bool:
-    return run_if_it_fits(model.forward, batch) is not None
+    with model.without_graphs():  # A batch of very short chats does not fit a graph.
+        return run_if_it_fits(model.forward, batch) is not None
 
 
 def _count_batch_tokens(model: PackedRewardModel, config: EngineConfig) -> int:

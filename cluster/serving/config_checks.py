@@ -339,7 +339,8 @@ def _find_vllm_problems(config: ClusterConfig) -> Iterator[str]:
     if engine.device not in ("auto", "cpu", "cuda", "cuda:0"):
         yield "replica.backend: vllm uses the GPUs that Ray assigns; set engine.device to cuda"
     for name in (field.name for field in fields(engine) if field.name not in VLLM_SETTINGS):
-        if (value := getattr(engine, name)) != getattr(default, name):
+        value = getattr(engine, name)
+        if value != getattr(default, name) and (name, value) != ("cuda_graph_rows", 0):
             reason = _NOT_WITH_VLLM.get(name, "does not use this setting")
             yield (
                 f"engine.{name} is {value}, but replica.backend: vllm {reason}; remove the "

@@ -2,14 +2,13 @@
 
 import asyncio
 import pickle
-from types import SimpleNamespace
 
 import pytest
 from support.http import made_score
 
 from cluster import rewards_of
 from cluster.data.failures import CircuitBreaker
-from cluster.engine.batch_scorer import _build_out_of_memory_error
+from cluster.engine.memory_errors import make_memory_error
 from cluster.errors import ConfigError, InvalidInput, NotFinite, ScoringFailed, TooLong
 from cluster.integrations.policy_text import score_samples_async
 from cluster.rewards.groups import make_lone_member_error
@@ -80,7 +79,7 @@ async def test_overlong_chats_may_overtake_the_first_reward():
 def test_a_device_that_has_lost_its_memory_opens_the_breaker():
     breaker = CircuitBreaker()
     rewards_of([GOOD] * 128, 0, breaker=breaker)
-    error = _build_out_of_memory_error(SimpleNamespace(n_tokens=1200), longest_scored=1000)
+    error = make_memory_error(1200, longest_scored=1000)
     with pytest.raises(ScoringFailed, match="no substitute is used"):
         rewards_of([error] * 128, 0, breaker=breaker)
 

@@ -1,23 +1,26 @@
-"""Tests of the CUDA path on an emulated GPU. Only `bash ops/emulated-gpu` collects them.
+"""Tests of the CUDA path, which `bash ops/emulated-gpu` and `bash ops/gpu-check` collect.
 
-A process emulates one card. A test runs on the cards that its `cards` marker names. The tests
-without that marker need computed values, and run in the process that has them.
+A process emulates one card, or has the `real` one. A test runs on the cards that its `cards` marker
+names. The tests without that marker need values, and run on a real GPU and in the emulating process
+that computes them.
 """
 
 import os
 import threading
 import time
+from pathlib import Path
 
 import pytest
 
-CARD = os.environ.get("EMULATED_GPU")
-HAS_VALUES = "EMULATED_GPU_VALUES" in os.environ
+CARD = os.environ.get("EMULATED_GPU") or ("real" if os.environ.get("TEST_GPU") == "1" else None)
+COMPUTES_VALUES = "EMULATED_GPU_VALUES" in os.environ
 collect_ignore_glob = [] if CARD else ["test_*.py"]
 
 
 def runs_here(item):
-    marker = item.get_closest_marker("cards")
-    return HAS_VALUES if marker is None else not HAS_VALUES and CARD in marker.args
+    if marker := item.get_closest_marker("cards"):
+        return not COMPUTES_VALUES and CARD in marker.args
+    return COMPUTES_VALUES or CARD == "real" or Path(__file__).parent not in item.path.parents
 
 
 def pytest_collection_modifyitems(items):
@@ -47,9 +50,11 @@ def _unlimited():
     import torch
     from support.emulated_gpu.full_size import get_variable
 
-    get_variable("peak_bytes").value = 0
+    if CARD != "real":
+        get_variable("peak_bytes").value = 0
     yield
-    get_variable("foreign_bytes").value = 0
+    if CARD != "real":
+        get_variable("foreign_bytes").value = 0
     torch.cuda.set_per_process_memory_fraction(1.0)
 
 

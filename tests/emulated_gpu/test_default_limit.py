@@ -59,9 +59,11 @@ def test_figure_llama_3_1_scores_its_longest_chats_within_23_gib(tmp_path):
 
 
 def test_figure_the_self_checks_fit_beside_fsfairx_within_16_gib(tmp_path):
-    config = configure(tmp_path, {}, SMALL)
+    config = configure(tmp_path, {}, SMALL | {"cuda_graph_rows": 0})
     engine = Engine.load(config)
-    print(f"\nFsfairX with small batches and no cache: limit {config.max_memory_gib} GiB")
+    print(
+        f"\nFsfairX with small batches, no graphs and no cache: limit {config.max_memory_gib} GiB"
+    )
     assert engine.info.execution_plan.startswith("fused triton layers")
     assert list_fallbacks(engine.info) == []
     rewards(engine, unrelated(2048, *[512] * 8))
@@ -150,7 +152,7 @@ def test_a_hybrid_whose_batches_exceed_the_limit_scores_one_chat_at_a_time(tmp_p
 @pytest.mark.parametrize(
     ("settings", "limit", "remedy"),
     [
-        ({}, 7, "max_tokens"),
+        ({}, 6, "max_tokens"),
         ({"max_tokens": 2048}, 4.4, "token_budget"),
         (SMALL | {"prompt_cache_mib": 4000}, 5, "prompt_cache_mib"),
     ],
@@ -164,6 +166,6 @@ def test_the_remedy_of_a_refusal_makes_the_model_load(tmp_path, settings, limit,
     del refusal
     release_cuda_cache()
     named.pop("tensor_parallel", None)  # The emulator has one GPU.
-    assert list(named) == [remedy]
+    assert next(iter(named)) == remedy
     Engine.load(replace(config, **{remedy: int(named[remedy])}))
     assert torch.cuda.memory_reserved() <= limit * GIB

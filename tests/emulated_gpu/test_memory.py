@@ -19,7 +19,7 @@ from cluster.types import EncodedBatch
 
 DEFAULTS = {"device": "cuda"}
 AS_SHIPPED = yaml.safe_load(SHIPPED.read_text())["applications"][0]["args"]["engine"]
-PLAN = "fused triton layers, varlen (FA2) attention, prefix sharing"
+PLAN = "fused triton layers, tree attention, prefix sharing, CUDA graphs up to 1280 tokens"
 FULL_BATCH = unrelated(*[512] * 32)
 both_configs = pytest.mark.parametrize("config", [DEFAULTS, AS_SHIPPED], ids=["default", "shipped"])
 
@@ -152,5 +152,5 @@ def test_sleep_frees_everything_and_waking_can_be_retried(llama_8b):
     with only_free(10), pytest.raises(torch.OutOfMemoryError):
         engine.wake()
     engine.wake()
-    assert sorted(engine.model.graphs) == [256, 512]
+    assert engine.model.graphs.sizes == (128, 256, 512)
     rewards(engine, FULL_BATCH)

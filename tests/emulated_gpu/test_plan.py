@@ -1,16 +1,14 @@
 """The execution plan on a GPU describes the kernels that are launched."""
 
 import os
+import subprocess
 import sys
-from types import ModuleType
 
 import pytest
 import torch
 from support.emulated_gpu.full_size import GIB, read_counter, save_sparse_checkpoint
-from support.scoring import load_engine, rewards, unrelated
+from support.scoring import group, load_engine, rewards, unrelated
 from support.serve_command import python
-
-from cluster.engine.attention import flash_versions
 
 WITH_CUDNN = """
 import sys, torch
@@ -38,18 +36,21 @@ def test_bfloat16_matmuls_forbid_split_k_and_keep_their_workspace(llama_8b):
 
 
 @pytest.mark.cards("H100")
-def test_a_broken_flash_attention_package_falls_back_to_version_2(tmp_path, monkeypatch):
-    def fail(*_, **__):  # A mock would keep its error, and with it the model's memory.
-        raise TypeError("changed")
+def test_a_warm_small_batch_is_one_launch_three_copies_and_one_wait(llama_8b):
+    engine = load_engine(llama_8b, device="cuda")
+    rewards(engine, group(2))
+    names = "launches", "copies", "waits"
+    before = [*map(read_counter, names)]
+    rewards(engine, group(8))
+    assert [read_counter(name) - n for name, n in zip(names, before, strict=True)] == [1, 3, 1]
 
-    for name in ("flash_attn", "flash_attn.cute", "flash_attn.cute.interface"):
-        package = ModuleType(name)
-        monkeypatch.setitem(sys.modules, name, package)
-    package._flash_attn_fwd = package._flash_attn_bwd = fail
-    flash_versions.activate_newest.cache_clear()
+
+@pytest.mark.cards("H100")
+def test_without_a_c_compiler_attention_falls_back_to_varlen(tmp_path, monkeypatch):
+    monkeypatch.setattr("cluster.engine.kernels.gpu.has_c_compiler", lambda: False)
     info = load_engine(save_sparse_checkpoint(tmp_path, num_hidden_layers=2), device="cuda").info
-    assert "varlen (FA2)" in info.execution_plan
-    assert "varlen (FA4) failed its self-check" in info.fallbacks[0]
+    assert info.execution_plan == "fused torch layers, varlen attention, prefix sharing"
+    assert "tree failed its self-check: Triton needs a C compiler" in info.fallbacks[0]
 
 
 @pytest.mark.cards("H100")
@@ -61,18 +62,25 @@ def test_a_packed_model_loads_and_scores_where_torch_prefers_a_broken_cudnn(tmp_
     assert python("-c", WITH_CUDNN, model, env=env).split()[-2:] == ["packed", "CUDNN_ATTENTION"]
 
 
-@pytest.mark.cards("H100", "A100-40")
-def test_only_a_gpu_that_can_run_flash_attention_4_gets_the_advice_to_install_it(tmp_path):
-    info = load_engine(save_sparse_checkpoint(tmp_path, num_hidden_layers=2), device="cuda").info
-    assert sum("[flash]" in line for line in info.fallbacks) == ("H100" in info.hardware)
+@pytest.mark.cards("H100", "real")
+def test_selecting_cublaslt_prints_no_warning():
+    script = "from cluster.engine.invariance import forbid_split_k; forbid_split_k(); import torch"
+    command = [
+        sys.executable,
+        "-c",
+        f"{script}; print(torch.backends.cuda.preferred_blas_library())",
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "Cublaslt" in done.stdout
+    assert "experimental" not in done.stderr
 
 
-@pytest.mark.cards("A100-40")
-def test_gemma_2_without_a_soft_capping_kernel_reports_eager_attention(tmp_path):
+@pytest.mark.cards("H100", "A100-40", "L4")
+def test_gemma_2_gets_tree_attention_and_graphs(tmp_path):
     model = save_sparse_checkpoint(tmp_path, "gemma2", num_hidden_layers=2)
     info = load_engine(model, device="cuda", max_tokens=1024).info
-    assert "eager attention" in info.execution_plan
-    assert "does not support soft-capping; install" in info.fallbacks[0]
+    assert "tree attention, prefix sharing, CUDA graphs" in info.execution_plan
+    assert info.fallbacks == ()
 
 
 @pytest.mark.cards("L4")
@@ -81,5 +89,5 @@ def test_fp8_halves_the_weights_and_keeps_the_plan(tmp_path):
     before = torch.cuda.memory_allocated()
     engine = load_engine(model, device="cuda", quantization="fp8")
     assert torch.cuda.memory_allocated() - before == pytest.approx((0.98 + 0.81) * GIB, rel=0.05)
-    assert engine.info.execution_plan.startswith("fused triton layers, varlen")
+    assert engine.info.execution_plan.startswith("fused triton layers, tree")
     rewards(engine, unrelated(*[512] * 32))

@@ -38,4 +38,6 @@ def test_serve_run_scores_with_the_shipped_config(llama_8b, lone_env, tmp_path):
         info = client.model()
     assert isinstance(score, Score), score
     assert info.hardware.startswith("Emulated L4")
-    assert info.execution_plan == "fused triton layers, varlen (FA2) attention, prefix sharing"
+    assert info.execution_plan == (
+        "fused triton layers, tree attention, prefix sharing, CUDA graphs up to 1280 tokens"
+    )

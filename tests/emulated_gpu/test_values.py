@@ -1,4 +1,4 @@
-"""Rewards on the emulated GPU, with computed values, equal those of plain Transformers."""
+"""Rewards on a GPU, or on the emulated one with computed values, equal Transformers'."""
 
 from dataclasses import replace
 
@@ -11,11 +11,15 @@ from support.emulated_gpu.full_size import list_fallbacks
 from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unrelated
 from transformers import AutoModelForSequenceClassification
 
-from cluster import EngineConfig
+from cluster import EngineConfig, OfflineScorer
 from cluster.calls.weight_chunks import pack_into_chunks
 from cluster.engine.attention import varlen
+from cluster.engine.engine import Engine
+from cluster.engine.footprint import estimate_footprint_gib
+from cluster.engine.memory_limit import CONTEXT_BYTES, GIB
 from cluster.engine.model.llama_layers import LlamaLayers
 from cluster.engine.model.model import PackedRewardModel
+from cluster.engine.prefix_cache import count_bytes_per_token
 from cluster.engine.self_checks import are_fused_layers_accurate, check_packing
 
 CHATS = [
@@ -36,11 +40,19 @@ def expected(checkpoint, adapter=None):
     return pytest.approx(logits, abs=BF16_BOUND)
 
 
-def test_cache_hits_cascades_and_pieces_change_no_reward(random_checkpoint, monkeypatch):
-    monkeypatch.setattr(varlen, "CASCADE_DEPTH", 64)
+@pytest.mark.parametrize(
+    ("settings", "plan"),
+    [
+        ({}, "tree attention, prefix sharing, CUDA graphs up to"),
+        ({"cuda_graph_rows": 0}, "tree attention, prefix sharing"),
+        ({"attention": "varlen"}, "varlen attention, prefix sharing"),
+    ],
+    ids=str,
+)
+def test_cache_hits_and_pieces_change_no_reward(random_checkpoint, monkeypatch, settings, plan):
     monkeypatch.setattr(varlen, "MAX_GATHERED_KEYS", 100)
-    monkeypatch.setattr(varlen, "MERGE_STEP_ROWS", 24)
-    engine = load_engine(random_checkpoint, **SETTINGS)
+    engine = load_engine(random_checkpoint, **SETTINGS, **settings)
+    assert plan in engine.info.execution_plan
     assert list_fallbacks(engine.info) == []
     misses = rewards(engine, CHATS)
     assert misses == expected(random_checkpoint)
@@ -50,7 +62,9 @@ def test_cache_hits_cascades_and_pieces_change_no_reward(random_checkpoint, monk
 
 @pytest.mark.parametrize("graph_rows", [0, 512])
 @pytest.mark.parametrize(
-    "family", [("Qwen3_5TextConfig", DELTA_NET), ("Gemma3TextConfig", GEMMA3)], ids=lambda x: x[0]
+    "family",
+    [("Qwen3_5TextConfig", DELTA_NET), ("Gemma3TextConfig", GEMMA3), ("Gemma2Config", {})],
+    ids=lambda x: x[0],
 )
 def test_module_kernels_give_the_same_rewards_with_cache_hits_graphs_and_sleep(
     tmp_path, family, graph_rows
@@ -122,3 +136,42 @@ def test_new_weights_reach_graphs_and_survive_sleep(random_checkpoint, tmp_path)
     engine.sleep()
     engine.wake()
     assert rewards(engine, CHATS) == updated
+
+
+@pytest.mark.usefixtures("_unlimited")
+@pytest.mark.parametrize(("margin_gib", "has_graphs"), [(0, True), (-0.1, False)])
+def test_a_memory_limit_holds_with_graphs_and_through_sleep(
+    random_checkpoint, margin_gib, has_graphs
+):
+    """Graphs give way to a limit below the default one."""
+    config = EngineConfig(model=str(random_checkpoint), device="cuda", head_dtype="float32")
+    limit = estimate_footprint_gib(config) + margin_gib
+    torch.cuda.reset_peak_memory_stats()
+    engine = Engine.load(replace(config, max_memory_gib=limit))
+    first = rewards(engine, CHATS)
+    engine.sleep()
+    engine.wake()
+
+    assert rewards(engine, CHATS) == first
+    assert first == expected(random_checkpoint)
+    assert (engine.model.graphs is not None) == has_graphs
+    assert list_fallbacks(engine.info) == []
+    assert torch.cuda.max_memory_reserved() <= limit * GIB - CONTEXT_BYTES
+
+
+def test_graphs_follow_a_prefix_cache_that_moves(random_checkpoint):
+    engine = load_engine(random_checkpoint, **SETTINGS)
+    misses = alone(engine, CHATS)
+    for n_bytes in (2**20, 2**23):
+        engine.prefix_cache.resize(n_bytes)
+        torch.cuda.empty_cache()
+        hits = engine.prompt_stats.hits
+        assert alone(engine, CHATS) == misses
+        assert engine.prompt_stats.hits > hits
+
+
+def test_a_scorer_without_a_service_caches_only_a_few_batches(random_checkpoint):
+    config = EngineConfig(model=str(random_checkpoint), device="cuda", token_budget=1024)
+    caches = OfflineScorer.load(config)._engine.prefix_cache, Engine.load(config).prefix_cache
+    n_tokens = [each.max_bytes // count_bytes_per_token(each.layout) for each in caches]
+    assert n_tokens == [4 * 1024, 2**22]

@@ -4,6 +4,7 @@ from functools import cache, partial, wraps
 
 import pytest
 import torch
+from support import tree_kernels
 from support.scoring import load_engine
 from support.varlen import emulated
 from transformers import AutoTokenizer
@@ -56,4 +57,17 @@ def varlen_calls(monkeypatch):
         return emulated(query, *args, **kwargs)
 
     monkeypatch.setattr("torch.nn.attention.varlen.varlen_attn", counted)
+    return calls
+
+
+@pytest.fixture
+def tree_calls(monkeypatch):
+    """Replace the kernels of `tree` attention by stand-ins, and return a list of their calls."""
+    calls = []
+
+    def launch(name, grid, arguments, constants):
+        calls.append(name)
+        tree_kernels.KERNELS[name](*arguments)
+
+    monkeypatch.setattr("cluster.engine.kernels.gpu.launch", launch)
     return calls

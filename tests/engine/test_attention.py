@@ -19,7 +19,6 @@ from cluster.errors import ConfigError
 
 pytestmark = pytest.mark.usefixtures("varlen_calls")
 CPU = torch.device("cpu")
-SLOPES = torch.tensor([0.5, 0.25, 0.125, 0.0625])
 SINKS = torch.tensor([1.0, -1.0, 0.5, 3.0])
 LAYERS = {
     "plain": LayerAttention(0.2),
@@ -28,19 +27,17 @@ LAYERS = {
     "window of one": LayerAttention(0.2, window=1),
     "softcap": LayerAttention(0.2, softcap=2.0),
     "sinks": LayerAttention(0.2, sinks_H=SINKS),
-    "alibi": LayerAttention(0.2, alibi_slopes_H=SLOPES),
-    "all": LayerAttention(0.2, window=7, softcap=2.0, sinks_H=SINKS, alibi_slopes_H=SLOPES),
+    "all": LayerAttention(0.2, window=7, softcap=2.0, sinks_H=SINKS),
 }
 HEADS = ((4, 2, 32), (4, 4, 64), (4, 1, 24), (7, 1, 32), (6, 2, 128), (2, 1, 256))
-"""Tuples of query heads, key/value heads and head size. `SINKS` and `SLOPES` need four heads."""
+"""Tuples of query heads, key/value heads and head size. `SINKS` needs four heads."""
 
 
-@pytest.fixture(params=["eager", "tiled", "tiled, float32", "varlen", "varlen, merged"])
+@pytest.fixture(params=["eager", "tiled", "tiled, float32", "varlen", "varlen, in pieces"])
 def backend(request, monkeypatch):
-    if "merged" in request.param:  # Attention to long prompts then runs in a second call.
-        monkeypatch.setattr(varlen, "CASCADE_DEPTH", 16)
+    if "in pieces" in request.param:
         monkeypatch.setattr(varlen, "MAX_GATHERED_KEYS", 200)
-    return request.param.removesuffix(", merged")
+    return request.param.removesuffix(", in pieces")
 
 
 class Attention:
@@ -85,8 +82,6 @@ class Attention:
                 scores = layer.softcap * (scores / layer.softcap).tanh()
             places = torch.arange(len(context))
             distance = places[segment.depth :, None] - places
-            if layer.alibi_slopes_H is not None:
-                scores = scores - layer.alibi_slopes_H[:, None, None] * distance
             unseen = (distance < 0) | (distance >= (layer.window or len(context)))
             scores = scores.masked_fill(unseen, -torch.inf)
             if layer.sinks_H is not None:

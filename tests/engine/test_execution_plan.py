@@ -1,26 +1,29 @@
 """An option that fails at load falls back to the next best one, and `ModelInfo` reports why."""
 
-import sys
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 import torch
+from support import tree_kernels
 from support.architectures import save_random
 from support.scoring import BF16_BOUND, alone, forwards, group, load_engine, rewards, unrelated
 from support.varlen import emulated
-from torch.nn import attention, functional
+from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from cluster.engine import execution_plan
-from cluster.engine.attention import flash_versions, softcap, varlen
+from cluster.engine.attention import LayerAttention, varlen
+from cluster.engine.attention_choice import select_for_ranks
 from cluster.engine.invariance import probing
+from cluster.engine.kernels import gpu
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.self_checks import fused_layers
+from cluster.engine.self_checks.attention_kernel import AttentionCall
 from cluster.errors import ModelRefused
 from cluster.lab.bench import models
 
 VARLEN = {"attention": "varlen", "compute": "model", "head_dtype": "float32"}
+TREE = VARLEN | {"attention": "tree", "layers": "model"}
 CHATS = [*group(3, prompt=90, response=30), *unrelated(17, 140)]
 
 
@@ -48,9 +51,6 @@ def use_kernel(monkeypatch):
             return change(output, args, num_splits)
 
         monkeypatch.setattr("torch.nn.attention.varlen.varlen_attn", kernel)
-        monkeypatch.setattr(
-            varlen, "_find_supported_options", varlen._find_supported_options.__wrapped__
-        )
 
     return install
 
@@ -89,7 +89,7 @@ def test_tf32_does_not_disable_packing_and_stays_enabled(random_checkpoint):
 def test_rocm_gets_no_num_splits(check, use_kernel, monkeypatch):
     monkeypatch.setattr(torch.version, "hip", "7.0")
     use_kernel(lambda output, _, num_splits: output if num_splits is None else None)
-    assert "varlen (FA2) attention, prefix sharing" in check(**VARLEN).info.execution_plan
+    assert "varlen attention, prefix sharing" in check(**VARLEN).info.execution_plan
 
 
 def test_a_failing_attention_kernel_falls_back_to_eager(check, use_kernel):
@@ -102,12 +102,30 @@ def test_a_failing_attention_kernel_falls_back_to_eager(check, use_kernel):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("factor", "backend"), [(1, "varlen"), (1.4427, "eager")])
-def test_a_log_sum_exp_in_another_base_falls_back_to_eager(
-    check, use_kernel, monkeypatch, factor, backend
-):
-    monkeypatch.setattr(varlen, "CASCADE_DEPTH", 128)
-    use_kernel(lambda out, *_: (out[0], out[1] * factor) if isinstance(out, tuple) else out)
-    assert backend in check(**VARLEN).info.execution_plan
+def test_a_log_sum_exp_in_another_base_falls_back_to_eager(use_kernel, factor, backend):
+    use_kernel(lambda out, *_: (out[0], out[1] * factor))
+    calls = [AttentionCall(LayerAttention(1.0, sinks_H=torch.zeros(4)), 4, 2, 32)]
+    assert select_for_ranks("varlen", calls, torch.device("cpu"), torch.bfloat16)[0] == backend
+
+
+def test_a_tree_kernel_that_does_not_compile_falls_back_to_varlen(check, varlen_calls, monkeypatch):
+    monkeypatch.setattr(gpu, "launch", Mock(side_effect=RuntimeError("out of resource")))
+    info = check(**TREE).info
+    assert "varlen attention, prefix sharing" in info.execution_plan
+    assert "out of resource" in info.fallbacks[0]
+
+
+@pytest.mark.usefixtures("tree_calls", "varlen_calls")
+def test_a_tree_kernel_that_is_not_batch_invariant_falls_back_to_varlen(check, monkeypatch):
+    def attend(*arguments, original=tree_kernels.attend):
+        original(*arguments)
+        out, _, spans = arguments[3:6]
+        out *= 1.003 if len(spans) > 100 else 1
+
+    monkeypatch.setitem(tree_kernels.KERNELS, "attend", attend)
+    info = check(**TREE).info
+    assert "varlen attention, prefix sharing" in info.execution_plan
+    assert "not batch-invariant" in info.fallbacks[0]
 
 
 def test_split_dependent_attention_disables_only_prefix_sharing(check, use_kernel):
@@ -119,90 +137,37 @@ def test_split_dependent_attention_disables_only_prefix_sharing(check, use_kerne
     assert [batch.n_unique_tokens for batch in batches] == [sum(c.n_tokens for c in CHATS)]
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    ("major", "installed", "works", "version"),
-    [
-        (9, "FA3", True, "FA3"),
-        (10, "FA4", True, "FA4"),
-        (8, "FA3", True, "FA2"),
-        (9, "FA4", False, "FA2"),
-    ],
-)
-def test_newer_flash_attention_is_used_where_it_is_installed_and_correct(
-    check, use_kernel, monkeypatch, major, installed, works, version
-):
-    registry = attention._registry
-    activate = flash_versions.activate_newest.__wrapped__
-    monkeypatch.setattr(registry, "_FLASH_ATTENTION_IMPLS", {installed: Mock()})
-    monkeypatch.setattr(registry, "_FLASH_ATTENTION_ACTIVE", None)
-    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (major, 0))
-    monkeypatch.setattr(flash_versions, "activate_newest", lambda _: activate(torch.device("cuda")))
-    use_kernel(
-        lambda output, *_: output if works or not flash_versions.get_active_version() else -output
-    )
-    info = check(**VARLEN).info
-    assert f"varlen ({version})" in info.execution_plan
-    assert bool(info.fallbacks) != works
-
-
 def round_by_crowd(output, args, _):
-    """Round differently for many short sequences, as FlashAttention 4 does on Blackwell."""
+    """Round differently for many short sequences."""
     n_sequences = len(args[3]) - 1
     longest = args[5]
     return output * 1.003 if n_sequences > 74 and longest <= 128 else output
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("version", "forward"), [(None, "alone"), ("FA4", "packed")])
-def test_a_kernel_that_is_selected_by_the_number_of_sequences_changes_no_reward(
-    check, use_kernel, monkeypatch, version, forward
-):
-    monkeypatch.setattr(flash_versions, "get_active_version", lambda: version)
+def test_a_kernel_that_is_selected_by_the_number_of_sequences_changes_no_reward(check, use_kernel):
     use_kernel(round_by_crowd)
     engine = check(**VARLEN)
     crowd = unrelated(*[8] * 128)
-    assert engine.info.forward == forward
+    assert engine.info.forward == "alone"
     assert rewards(engine, crowd)[:8] == alone(engine, crowd[:8])
 
 
-def test_a_torch_without_grouped_query_attention_is_reported(check, varlen_calls, monkeypatch):
-    monkeypatch.setattr(varlen, "_find_supported_options", dict)
-    monkeypatch.setattr(flash_versions, "activate_newest", Mock(side_effect=AssertionError))
-    assert "environment of its own with torch 2.13" in check(**VARLEN).info.fallbacks[0]
+def test_varlen_works_on_a_torch_without_grouped_query_attention(check, varlen_calls, monkeypatch):
+    monkeypatch.setattr(varlen, "_find_supported_options", lambda _: {})
+    assert "varlen attention" in check(**VARLEN).info.execution_plan
 
 
 @pytest.mark.thorough
+@pytest.mark.usefixtures("tree_calls", "varlen_calls")
 @pytest.mark.parametrize(
-    ("package", "backend", "fallback"),
-    [
-        ("correct", "varlen", ""),
-        ("ignores the cap", "eager", "failed its self-check"),
-        ("missing", "eager", "does not support soft-capping; install"),
-    ],
+    ("settings", "backend", "fallback"),
+    [(TREE, "tree", ""), (VARLEN, "eager", "does not support soft-capping")],
 )
-def test_soft_capping_uses_flash_attn_or_is_reported(
-    tmp_path, varlen_calls, monkeypatch, package, backend, fallback
-):
-    def kernel(*states, softmax_scale, causal, softcap, return_attn_probs, **options):
-        names = "cu_seqlens_q", "cu_seqlens_k", "max_seqlen_q", "max_seqlen_k"
-        return emulated(
-            *states,
-            *(options.pop(name) for name in names),
-            scale=softmax_scale,
-            softcap=softcap if package == "correct" else 0,
-            enable_gqa=True,
-            return_aux=SimpleNamespace(lse=return_attn_probs),
-            **{"window_size": (-1, 0 if causal else -1)} | options,
-        )
-
-    module = None if package == "missing" else SimpleNamespace(flash_attn_varlen_func=kernel)
-    monkeypatch.setitem(sys.modules, "flash_attn", module)
-    monkeypatch.setattr(softcap, "_import_kernel", softcap._import_kernel.__wrapped__)
-    monkeypatch.setattr(varlen, "CASCADE_DEPTH", 64)
+def test_soft_capping_runs_in_tree_or_is_reported(tmp_path, settings, backend, fallback):
     folder = save_random(tmp_path, "Gemma2Config", {})
 
-    engine = load_engine(folder, numerics="fast", **VARLEN)
+    engine = load_engine(folder, numerics="fast", **settings)
     assert f"{backend} " in engine.info.execution_plan
     assert [fallback in text for text in engine.info.fallbacks] == [True] * bool(fallback)
 
@@ -213,6 +178,8 @@ def test_soft_capping_uses_flash_attn_or_is_reported(
 @pytest.mark.parametrize(
     ("is_other_kernel", "token_budget", "smallest", "largest", "fallback"),
     [
+        (lambda n: False, 16_384, 16, 16_384, ""),
+        (lambda n: n == 48, 16_384, 256, 16_384, ""),
         (lambda n: 256 < n < 4096, 16_384, 256, 16_384, "512 tokens are padded to 4096"),
         (lambda n: n > 8192, 16_384, 256, 8192, "limited to 8192 tokens"),
         (lambda n: n < 2048, 1024, 4096, 4096, "256 tokens are padded to 4096"),
@@ -227,7 +194,7 @@ def test_gpu_matmul_sizes_are_compared_with_a_fixed_size_and_drops_are_reported(
     execution_plan.configure_layers(model, token_budget, "model")
     assert model.row_sizes[0] == smallest
     assert model.row_sizes[-1] == largest
-    assert fallback in model.fallbacks[-1]
+    assert fallback in model.fallbacks[-1] if fallback else not model.fallbacks
 
 
 def test_a_lasting_lack_of_memory_is_not_a_failed_self_check(random_checkpoint, monkeypatch):
@@ -282,11 +249,11 @@ def test_out_of_memory_in_the_size_probe_limits_the_forward_pass(check, monkeypa
 def test_a_transient_out_of_memory_error_does_not_disable_packing(check, monkeypatch, failing_call):
     calls = []
 
-    def compute_pooled(*args, original=PackedRewardModel.compute_pooled):
+    def compute_pooled(*args, original=PackedRewardModel.compute_pooled, **options):
         calls.append(None)
         if len(calls) == failing_call + 1:
             raise torch.OutOfMemoryError
-        return original(*args)
+        return original(*args, **options)
 
     monkeypatch.setattr(PackedRewardModel, "compute_pooled", compute_pooled)
     assert check().info.forward == "packed"

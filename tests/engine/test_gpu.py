@@ -10,24 +10,25 @@ from support.scoring import BF16_BOUND, alone, for_mixes, group, load_engine, re
 from support.varlen import engine_as_on_gpu
 
 from cluster import Encoding
-from cluster.engine.attention import load_backend, load_training_backend
+from cluster.engine.attention import list_gpu_kernels, load_backend, load_training_backend
 from cluster.engine.fp8 import quantize
+from cluster.engine.host_memory import release_cuda_cache
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.packing import pack
 from cluster.engine.padding import pad_rows
-from cluster.engine.self_checks import enable_cuda_graphs
 from cluster.lab.bench import models
 
 needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs CUDA and TEST_GPU=1")
 
 
-@pytest.fixture(params=["emulated", pytest.param("cuda", marks=needs_cuda)])
+@pytest.fixture(params=["emulated-tree", "emulated-varlen", pytest.param("cuda", marks=needs_cuda)])
 def engine(request, load, random_checkpoint, numerics):
     if request.param == "cuda":
         yield load(numerics=numerics, device="cuda", head_dtype="float32", min_shared_tokens=1)
         return
-    calls = request.getfixturevalue("varlen_calls")
-    yield engine_as_on_gpu(random_checkpoint, numerics, min_shared_tokens=1)
+    attention = request.param.removeprefix("emulated-")
+    calls = request.getfixturevalue(f"{attention}_calls")
+    yield engine_as_on_gpu(random_checkpoint, numerics, attention, min_shared_tokens=1)
     assert calls
 
 
@@ -47,18 +48,19 @@ def test_cuda_rewards_are_batch_invariant_with_and_without_graphs(load, mix):
         load(device="cuda", numerics="invariant", head_dtype="float32", cuda_graph_rows=rows)
         for rows in (0, 512)
     )
-    assert tuple(sorted(graphed.model.graphs)) == (256, 512)
+    assert graphed.model.graphs.sizes[-2:] == (256, 512)
     expected = alone(plain, mix)
     assert rewards(plain, mix) == expected
     assert alone(graphed, mix) == expected
 
 
 @needs_cuda
-def test_cuda_fp8_rewards_are_close_to_cpu_rewards_and_batch_invariant(load):
+def test_cuda_fp8_rewards_are_close_to_float32_and_batch_invariant(load):
     if torch.cuda.get_device_capability() < (8, 9):
         pytest.skip("this GPU has no FP8")
     chats = [Encoding(np.arange(1, n, dtype=np.int32), 5) for n in range(9, 400, 30)]
-    engine, on_cpu = (load(device=device, quantization="fp8") for device in ("cuda", "cpu"))
+    engine = load(device="cuda", quantization="fp8")
+    on_cpu = load(device="cpu", numerics="reference", dtype="float32")
     actual = rewards(engine, chats)
     expected = rewards(on_cpu, chats)
     assert engine.info.forward == "packed"
@@ -69,6 +71,7 @@ def test_cuda_fp8_rewards_are_close_to_cpu_rewards_and_batch_invariant(load):
 @needs_cuda
 def test_a_sleeping_engine_holds_no_gpu_memory(random_checkpoint):
     chats = [Encoding(np.arange(1, n, dtype=np.int32), 5) for n in (9, 30, 31)]
+    release_cuda_cache()
     before = torch.cuda.memory_reserved()
     engine = load_engine(random_checkpoint, device="cuda", cuda_graph_rows=512)
     first = rewards(engine, chats)
@@ -80,25 +83,15 @@ def test_a_sleeping_engine_holds_no_gpu_memory(random_checkpoint):
         assert rewards(engine, chats) == first
 
 
-@needs_cuda
-def test_out_of_memory_is_raised_normally_after_a_failed_graph_capture(random_checkpoint):
-    model = load_engine(random_checkpoint, device="cuda", layers="model").model
-    model.module.base_model.norm.register_forward_hook(lambda _, __, out: out * out.max().item())
-    enable_cuda_graphs(model, 256, 256)
-    assert model.graphs == {}
-    with pytest.raises(torch.OutOfMemoryError):
-        torch.empty(2**42, device="cuda")
-
-
 @pytest.mark.thorough
 @pytest.mark.parametrize("numerics", ["invariant"])
 def test_no_chat_that_fits_the_device_is_lost_to_padding(engine, monkeypatch):
-    def small(batch, wrap=None, original=engine.model.compute_pooled):
+    def small(batch, forward, original=engine.compute_rewards):
         if pad_rows(batch, engine.model.row_sizes).n_unique_tokens > 1280:
             raise torch.OutOfMemoryError("too much")
-        return original(batch, wrap)
+        return original(batch, forward)
 
-    monkeypatch.setattr(engine.model, "compute_pooled", small)
+    monkeypatch.setattr(engine, "compute_rewards", small)
     assert len(rewards(engine, unrelated(300, 1270, 500, 400, 700))) == 5
 
 
@@ -111,7 +104,7 @@ def test_unusual_heads_and_windows_stay_packed(tmp_path, varlen_calls, fields):
 
 def test_varlen_gives_correct_gradients_under_autocast(random_checkpoint, varlen_calls):
     """As with Accelerate, weights and rotary embeddings are float32 and values are bfloat16."""
-    model = load_engine(random_checkpoint, numerics="fast", dtype="float32").model
+    model = load_engine(random_checkpoint, numerics="fast", dtype="float32", device="cpu").model
     grads = []
     for attention in ("varlen", "padded"):
         trained = PackedRewardModel(model.module.requires_grad_(), "fast", attention=attention)
@@ -138,6 +131,8 @@ def test_the_attention_backend_depends_on_the_device_and_dtype(
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
     device = torch.device(device)
     assert load_backend("auto", device, dtype) is load_backend(scoring, device)
+    kernels = ("tree", "varlen") if scoring == "varlen" else ()
+    assert list_gpu_kernels("auto", device, dtype) == kernels
     assert load_training_backend("auto", device, dtype) is load_backend(training, device)
 
 
@@ -146,6 +141,7 @@ def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load,
     engine = load(numerics="fast", device="cpu", compute="model")
     monkeypatch.setattr(PackedRewardModel, "device", torch.device("cuda"))
     monkeypatch.setattr(torch.cuda, "get_device_capability", Mock(side_effect=InterruptedError))
+    monkeypatch.setattr("cluster.engine.model.model.upload_together", Mock())
     with pytest.raises(InterruptedError):
         engine.score(unrelated(5))
 

@@ -1,11 +1,11 @@
 """Each kernel of each implementation, compared with the Transformers module that it replaces."""
 
-import importlib
 import sys
 from types import SimpleNamespace
 
 import pytest
 import torch
+from support.interpreter import compile_kernels, interpret_kernels
 from transformers import Qwen3Config, Qwen3ForSequenceClassification
 from transformers.models.gemma3.modeling_gemma3 import Gemma3RMSNorm
 from transformers.models.gemma4.modeling_gemma4 import Gemma4RMSNorm
@@ -34,24 +34,7 @@ CASES = [
 
 @pytest.fixture
 def interpreter(monkeypatch):
-    """Run the Triton kernels in Triton's interpreter, even if Triton was imported without it."""
-    pytest.importorskip("triton")
-    from triton.runtime.interpreter import InterpretedFunction, _patch_lang
-    from triton.runtime.jit import JITFunction
-
-    def call(kernel, *args, **kwargs):
-        # Triton's own functions, such as `max`, call builtins that the launch has not replaced.
-        patches = _patch_lang(kernel.fn)
-        try:
-            return InterpretedFunction(kernel.fn).rewrite()(*args, **kwargs)
-        finally:
-            patches.restore()
-
-    source = importlib.import_module("cluster.engine.kernels.gpu_triton")
-    monkeypatch.setattr(JITFunction, "__call__", call)
-    monkeypatch.setattr(
-        gpu, "load_kernel", lambda name: InterpretedFunction(getattr(source, name).fn)
-    )
+    interpret_kernels(monkeypatch)
 
 
 def name_case(case):
@@ -307,24 +290,7 @@ def test_merging_weights_needs_little_gpu_memory():
 @pytest.mark.slow
 @pytest.mark.parametrize("capability", [80, 90, 100])
 def test_triton_compiles_each_kernel_once_for_all_row_counts(capability, monkeypatch, tmp_path):
-    """Compile through Triton's own launch path, with a stand-in for the CUDA driver."""
-    triton = pytest.importorskip("triton")
-    from triton.backends.compiler import GPUTarget
-
-    driver = SimpleNamespace(
-        get_current_device=lambda: capability,
-        get_current_stream=lambda _: 0,
-        get_current_target=lambda: GPUTarget("cuda", capability, 32),
-    )
-    monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
-    monkeypatch.setattr(sys.modules["triton.runtime.jit"], "driver", SimpleNamespace(active=driver))
-    compiled = {}
-
-    def compile_only(name, grid, arguments, constants, in_place=False):
-        kernel = gpu.load_kernel(name).warmup(*arguments, grid=grid, **constants)
-        compiled[kernel.hash] = kernel
-
-    monkeypatch.setattr(gpu, "launch", compile_only)
+    compiled = compile_kernels(monkeypatch, capability, tmp_path)
     for n_rows in (1, 16, 37):
         x, weight, turn = (
             torch.empty(shape, dtype=BFLOAT16) for shape in ((n_rows, 4096), 4096, (n_rows, 128))
@@ -338,7 +304,7 @@ def test_triton_compiles_each_kernel_once_for_all_row_counts(capability, monkeyp
         gpu.gate_mul(x, x, is_gelu=False)
         if capability >= 89:
             gpu.quantize_rows(x)
-    assert len(compiled) == (8 if capability >= 89 else 7), triton.__version__
+    assert len(compiled) == (8 if capability >= 89 else 7)
     for kernel in compiled.values():
         assert f".target sm_{capability}" in kernel.asm["ptx"]
         assert "ld.global.v4" in kernel.asm["ptx"]

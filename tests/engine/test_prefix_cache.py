@@ -120,8 +120,8 @@ def test_a_nan_in_one_response_does_not_affect_others_with_its_prompt(random_che
 def test_layers_that_share_an_index_are_not_cached(random_checkpoint, monkeypatch):
     """A random head may hide the wrong keys within the tolerance of `fast`."""
 
-    def wrap(self, attend, original=CachedForward.wrap):
-        cached = original(self, attend)
+    def wrap(self, attend, is_in_place, original=CachedForward.wrap):
+        cached = original(self, attend, is_in_place)
         return lambda query, key, value, layer: cached(query, key, value, replace(layer, layer=0))
 
     monkeypatch.setattr(CachedForward, "wrap", wrap)
@@ -158,11 +158,11 @@ def scale_one_layer(pools):
     [(FAST, swap_layers), ({}, scale_one_layer), ({}, lambda pools: pools.pop(1))],
 )
 def test_the_cache_is_disabled_if_a_hit_is_wrong(random_checkpoint, monkeypatch, settings, fault):
-    def corrupt(self, pools, read, write, original=CachedForward.__init__):
+    def corrupt(self, pools, read, *others, original=CachedForward.__init__):
         if len(read):
             with torch.inference_mode():
                 fault(pools)
-        original(self, pools, read, write)
+        original(self, pools, read, *others)
 
     monkeypatch.setattr(CachedForward, "__init__", corrupt)
     engine = load_engine(random_checkpoint, **settings)

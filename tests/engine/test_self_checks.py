@@ -8,7 +8,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from support.recording import EmulatedRecorder
+from support import tree_kernels
+from support.architectures import save_random
 from support.scoring import load_engine
 from support.varlen import emulated, engine_as_on_gpu
 
@@ -21,7 +22,7 @@ from cluster.engine.model.llama_layers import LlamaLayers
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.prefix_cache import CachedForward
 from cluster.engine.reference import TransformersReference
-from cluster.engine.self_checks import capture_graphs, is_batch_invariant
+from cluster.engine.self_checks import is_batch_invariant
 from cluster.errors import ModelRefused
 
 in_both_dtypes = pytest.mark.parametrize("compute", ["model", "float32"])
@@ -42,11 +43,11 @@ def test_a_healthy_model_passes_every_self_check(load, quantization, numerics, c
 def test_one_wrong_cached_token_disables_the_cache(
     random_checkpoint, monkeypatch, numerics, compute
 ):
-    def corrupt(self, pools, read, write, original=CachedForward.__init__):
+    def corrupt(self, pools, read, *others, original=CachedForward.__init__):
         if len(read):
             with torch.inference_mode():
                 pools[1][read[5]] *= 1.01
-        original(self, pools, read, write)
+        original(self, pools, read, *others)
 
     monkeypatch.setattr(CachedForward, "__init__", corrupt)
     engine = load_engine(random_checkpoint, numerics=numerics, compute=compute)
@@ -62,9 +63,9 @@ def test_a_hit_at_the_wrong_position_disables_the_cache(
 ):
     """The cached keys and values are right, so only the hidden states show this fault."""
 
-    def shift(self, batch, wrap=None, original=PackedRewardModel.compute_pooled):
+    def shift(self, batch, cache=None, watch=None, original=PackedRewardModel.compute_pooled):
         positions = batch.position_ids_T + (batch.n_cached > 0)
-        return original(self, replace(batch, position_ids_T=positions), wrap)
+        return original(self, replace(batch, position_ids_T=positions), cache, watch)
 
     monkeypatch.setattr(PackedRewardModel, "compute_pooled", shift)
     engine = load_engine(random_checkpoint, numerics=numerics, compute=compute)
@@ -157,19 +158,33 @@ def test_a_gpu_attention_kernel_with_a_small_error_is_not_used(
     assert backend in engine_as_on_gpu(random_checkpoint, "fast").info.execution_plan
 
 
-@in_both_modes
-@pytest.mark.usefixtures("varlen_calls")
-def test_a_graph_that_is_wrong_only_in_its_last_rows_is_not_used(random_checkpoint, numerics):
-    model = engine_as_on_gpu(random_checkpoint, numerics).model
-    runs = []
+@pytest.mark.usefixtures("tree_calls", "varlen_calls")
+@pytest.mark.parametrize("fault", [None, "outputs", "the cache's address", "the window"])
+def test_a_tree_kernel_with_a_small_error_is_not_used(tmp_path, monkeypatch, fault):
+    def attend(*arguments, original=tree_kernels.attend):
+        query, key, value, out, sinks, spans, table, pools, *others, window = arguments
+        if fault == "the cache's address":
+            table = torch.where(table == -140, -141, table)
+        window += fault == "the window"
+        original(query, key, value, out, sinks, spans, table, pools, *others, window)
+        out *= 1.01 if fault == "outputs" else 1
 
-    def count_runs(module, args, output):
-        runs.append(None)
-        output[:, -32:] *= len(runs)
+    monkeypatch.setitem(tree_kernels.KERNELS, "attend", attend)
+    folder = save_random(tmp_path, "MistralConfig", {"sliding_window": 300})
+    info = engine_as_on_gpu(folder, "fast", "tree").info
+    assert f"{'varlen' if fault else 'tree'} attention" in info.execution_plan
+    assert ["tree failed its self-check" in text for text in info.fallbacks] == [True] * bool(fault)
 
-    model.module.base_model.layers[1].mlp.register_forward_hook(count_runs)
-    capture_graphs(model, (512,), 2048, EmulatedRecorder())
-    assert model.graphs == {}
+
+@pytest.mark.usefixtures("tree_calls")
+def test_a_tree_kernel_that_stores_wrong_keys_disables_the_cache(random_checkpoint, monkeypatch):
+    def store(key, *others, original=tree_kernels.store):
+        original(1.01 * key, *others)
+
+    monkeypatch.setitem(tree_kernels.KERNELS, "store", store)
+    engine = engine_as_on_gpu(random_checkpoint, "fast", "tree")
+    assert engine.prompt_stats.max_bytes == 0
+    assert "keys and values" in engine.info.fallbacks[-1]
 
 
 @in_both_modes

@@ -85,22 +85,22 @@ def test_a_call_beyond_the_token_budget_computes_its_prompt_once():
 
 
 @pytest.mark.parametrize(
-    ("shape", "rows", "padded", "uploads"),
+    ("shape", "rows", "padded"),
     [
-        (BatchShape("alone", prompts=3, prompt=0, n=1, response=30), 90, 256, 7),
-        (GROUP, 80, 256, 8),
-        (replace(GROUP, n=64, cached=True), 640, 768, 8),
-        (replace(GROUP, prompts=2, prompt=5000), 10_080, 10_240, 12),
+        (BatchShape("alone", prompts=3, prompt=0, n=1, response=30), 90, 256),
+        (GROUP, 80, 256),
+        (replace(GROUP, n=64, cached=True), 640, 768),
+        (replace(GROUP, prompts=2, prompt=5000), 10_080, 10_240),
     ],
 )
-def test_a_packed_forward_is_uploaded_once_and_the_host_never_waits(shape, rows, padded, uploads):
+def test_a_packed_forward_is_uploaded_once_and_the_host_never_waits(shape, rows, padded):
     for row, n_rows in (
         (count_small("fast", shape), rows),
         (count_small("invariant", shape), padded),
     ):
         assert row["rows"] == n_rows
         assert row["host_syncs"] == 0
-        assert row["host_copies"] <= uploads
+        assert row["host_copies"] == 1
 
 
 def test_a_long_prompt_is_not_gathered_once_per_response():
@@ -109,14 +109,12 @@ def test_a_long_prompt_is_not_gathered_once_per_response():
     assert many["bytes"]["gather"] - few["bytes"]["gather"] < 8 * prompt_bytes
 
 
-def test_cuda_graphs_need_five_launches_per_layer(monkeypatch):
-    """A layer launches its graph, two cache writes, attention, and a copy of the output."""
+def test_a_cuda_graph_is_one_launch_between_two_copies():
     alone = BatchShape("alone", prompts=1, prompt=0, n=1, response=256)
     graphed = count_small("invariant", alone, graphs=True)
     assert graphed["matmul_flops"] == models.flops_per_token(models.build("cpu", META)) * 256
     assert graphed["host_syncs"] == 0
-    monkeypatch.setitem(models._SHAPES["cpu"], "num_hidden_layers", LAYERS - 1)
-    assert count_small("invariant", alone, graphs=True)["launches"] == graphed["launches"] - 5
+    assert graphed["launches"] == 3
 
 
 def test_the_estimate_is_the_longer_of_gpu_time_and_launch_time():

@@ -5,23 +5,26 @@ replay runs the same kernels on the same memory, with its current contents.
 """
 
 from functools import partial
+from unittest.mock import patch
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from cluster.engine.kernels import gpu
 from cluster.lab.bench.op_counter import op_name, tensors_in
 
 
 class EmulatedRecorder(TorchDispatchMode):
     launched = 0
 
-    def begin(self):
-        self._kernels = []
-        self.__enter__()
+    def record(self, run):
+        def defer(*arguments, original=gpu.launch):
+            self._kernels.append((partial(original, *arguments), set(), []))
 
-    def end(self):
-        self.__exit__(None, None, None)
-        return partial(self._launch, self._kernels)
+        self._kernels = []
+        with self, patch.object(gpu, "launch", defer):
+            result = run()
+        return partial(self._launch, self._kernels), result
 
     def _launch(self, kernels):
         self.launched += 1

@@ -85,13 +85,13 @@ def install_gate(app, folder):
     def install(_):
         from cluster.engine.engine import Engine
 
-        plain = Engine.score
+        plain = Engine.start_scoring
 
         def gated(engine, encodings):
             gate.pass_through()
             return plain(engine, encodings)
 
-        Engine.score = gated
+        Engine.start_scoring = gated
 
     [replica] = actors("Replica", app).values()
     get(replica.__ray_call__.remote(install))

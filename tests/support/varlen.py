@@ -11,9 +11,10 @@ from support.scoring import load_engine
 GPU_ROWS = tuple(range(256, 2049, 256))
 
 
-def engine_as_on_gpu(checkpoint, numerics, **settings):
-    """Load an engine that uses varlen attention. The test needs the fixture `varlen_calls`."""
-    settings |= {"attention": "varlen", "compute": "model", "layers": "model"}
+def engine_as_on_gpu(checkpoint, numerics, attention="varlen", **settings):
+    """Load an engine with a GPU's attention. It needs `varlen_calls` or `tree_calls`."""
+    settings = {"layers": "model", **settings, "attention": attention}
+    settings |= {"compute": "model", "device": "cpu"}
     engine = load_engine(checkpoint, numerics=numerics, head_dtype="float32", **settings)
     engine.model.row_sizes = GPU_ROWS if numerics == "invariant" else ()
     return engine
@@ -33,7 +34,6 @@ def emulated(
     window_size=(-1, -1),
     enable_gqa=False,
     num_splits=None,
-    softcap=0.0,
 ):
     assert query.dtype == key.dtype == value.dtype in (torch.float16, torch.bfloat16)
     assert query.shape[2] == key.shape[2] == value.shape[2] in range(8, 257, 8)
@@ -47,7 +47,6 @@ def emulated(
     for query_HQD, *context in zip(queries, keys, values, strict=True):
         key_HCD, value_HCD = (x.repeat_interleave(len(query_HQD) // len(x), 0) for x in context)
         scores = query_HQD @ key_HCD.mT * (scale or query.shape[2] ** -0.5)
-        scores = softcap * (scores / softcap).tanh() if softcap else scores
         places = torch.arange(key_HCD.shape[1])
         distance = torch.arange(-query_HQD.shape[1], 0)[:, None] + len(places) - places
         hidden = (left >= 0) & (distance > left) | (right >= 0) & (-distance > right)

@@ -23,7 +23,6 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from transformers import AttentionInterface
@@ -71,7 +70,6 @@ class LayerAttention:
         window: A token attends to itself and the `window - 1` tokens before it. None means all.
         softcap: If set, scores become softcap * tanh(scores / softcap).
         sinks_H: Attention sinks: one extra score per head in the softmax's denominator.
-        alibi_slopes_H: The ALiBi slope of each head. A score falls by it per token of distance.
         layer: The index of the layer.
         recurrence: If set, the call is the scan of a recurrent layer. Its queries are then the
             output gate, its keys the convolution's input, and its values the scan's gates.
@@ -81,14 +79,13 @@ class LayerAttention:
     window: int | None = None
     softcap: float | None = None
     sinks_H: Tensor | None = None
-    alibi_slopes_H: Tensor | None = None
     layer: int = 0
     recurrence: Recurrence | None = None
 
     @property
     def alters_scores(self) -> bool:
-        """Whether the layer uses soft-capping, attention sinks or ALiBi."""
-        return any(x is not None for x in (self.softcap, self.sinks_H, self.alibi_slopes_H))
+        """Whether the layer uses soft-capping or attention sinks."""
+        return self.softcap is not None or self.sinks_H is not None
 
 
 AttentionFn = Callable[[Tensor, Tensor, Tensor, LayerAttention], Tensor]
@@ -102,26 +99,35 @@ IMPLEMENTATION = "segments"
 
 HALF_DTYPES = (torch.float16, torch.bfloat16)
 
+GPU_KERNELS = ("tree", "varlen")
+"""The backends that need a GPU and a 16-bit dtype, fastest first."""
+
 _MODULES = {
-    "cascade": "blockwise",
     "eager": "blockwise",
     "padded": "padded",
     "tiled": "tiled",
+    "tree": "tree",
     "varlen": "varlen",
 }
+_STORED_NAMES = {"cascade": "eager"}
+"""The backend that a name in an earlier release's config stands for."""
 
 
 def resolve_backend(name: str, device: torch.device, dtype: torch.dtype) -> str:
-    """Return the backend `name`, or for `auto` the fastest backend for `dtype` on `device`."""
+    """Return the backend `name`, or for `auto` the fastest one that needs no self-check."""
     if name != "auto":
-        return name
+        return _STORED_NAMES.get(name, name)
     if device.type != "cuda":
         return "tiled"
-    has_flash_attention = dtype in HALF_DTYPES and torch.cuda.get_device_capability(device) >= (
-        8,
-        0,
-    )
-    return "varlen" if has_flash_attention else "eager"
+    is_supported = dtype in HALF_DTYPES and torch.cuda.get_device_capability(device)[0] >= 8
+    return "varlen" if is_supported else "eager"
+
+
+def list_gpu_kernels(name: str, device: torch.device, dtype: torch.dtype) -> tuple[str, ...]:
+    """Return the GPU kernels that start-up tries for the setting `name`, before `eager`."""
+    if name in GPU_KERNELS:
+        return GPU_KERNELS[GPU_KERNELS.index(name) :]
+    return GPU_KERNELS if resolve_backend(name, device, dtype) in GPU_KERNELS else ()
 
 
 def load_backend(name: str, device: torch.device, dtype: torch.dtype = torch.bfloat16) -> Backend:
@@ -203,14 +209,6 @@ def _run_packed_attention(
         value = torch.nn.functional.pad(value, (0, key.shape[-1] - size))
     out = segments(query[0], key[0], value[0], layer)
     return out[..., :size].unsqueeze(0), None
-
-
-def upload(array: np.ndarray, device: torch.device) -> Tensor:
-    """Copy `array` to `device`, through pinned memory so that the host does not wait."""
-    tensor = torch.from_numpy(array)
-    if device.type == "cuda":
-        return tensor.pin_memory().to(device, non_blocking=True)
-    return tensor.to(device)
 
 
 AttentionInterface.register(IMPLEMENTATION, _run_packed_attention)

@@ -1,6 +1,6 @@
 """The attention backend `eager`: plain torch on any device, with gradients.
 
-It supports windows, soft-capping, sinks and ALiBi, so the other backends fall back to it. Queries
+It supports windows, soft-capping and sinks, so the other backends fall back to it. Queries
 run in blocks that start at fixed positions and are padded to full size. A token's kernel call is
 therefore the same no matter how much of its prefix is shared or cached. Memory grows linearly with
 the sequence length.
@@ -17,9 +17,10 @@ import torch
 from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
-from cluster.engine.attention import AttentionFn, LayerAttention, upload
+from cluster.engine.attention import AttentionFn, LayerAttention
 from cluster.engine.attention.chains import Chain, find_chains
 from cluster.engine.packing import Batch
+from cluster.engine.transfers import upload
 
 CPU_BLOCK = 64
 GPU_BLOCK = 256
@@ -113,9 +114,6 @@ def _attend_explicitly(
     scores_HQC = scores_KQC.view(n_heads, n_queries, n_keys)
     if layer.softcap is not None:
         scores_HQC = layer.softcap * torch.tanh(scores_HQC / layer.softcap)
-    if layer.alibi_slopes_H is not None:
-        distance_QC = _compute_distances(n_queries, n_keys, query_HQD.device)
-        scores_HQC = scores_HQC - layer.alibi_slopes_H.float().view(-1, 1, 1) * distance_QC
     scores_HQC = scores_HQC + mask_QC
     if layer.sinks_H is not None:
         sinks_HQ1 = layer.sinks_H.float().view(-1, 1, 1).expand(-1, n_queries, 1)

@@ -7,6 +7,7 @@ first child, and so on.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
@@ -35,22 +36,24 @@ class Chain:
 
 
 def find_chains(batch: Batch) -> list[Chain]:
-    """Split the tokens that `batch` computes into chains, in batch order.
-
-    A chain is a stretch of one sequence whose tokens are stored next to each other in the batch.
-    """
-    segments = batch.segments
+    """Return the chains of the tokens that `batch` computes, in batch order."""
     chains = []
-    first = batch.n_cached_segments
-    for index in range(first, len(segments)):
-        if index + 1 < len(segments) and segments[index + 1].parent == index:
-            continue
-        context = np.concatenate(
-            [np.arange(*run) for run in list_context_ranges(segments, segments[index])]
-        )
-        chains.append(Chain(segments[first].start - batch.n_cached, segments[first].depth, context))
-        first = index + 1
+    for segments in split_into_chains(batch):
+        first = segments[0]
+        ranges = list_context_ranges(batch.segments, segments[-1])
+        context = np.concatenate([np.arange(*run) for run in ranges])
+        chains.append(Chain(first.start - batch.n_cached, first.depth, context))
     return chains
+
+
+def split_into_chains(batch: Batch) -> Iterator[tuple[Segment, ...]]:
+    """Yield the computed segments of each chain of `batch`."""
+    segments = batch.segments
+    first = batch.n_cached_segments
+    for end in range(first + 1, len(segments) + 1):
+        if end == len(segments) or segments[end].parent != end - 1:
+            yield segments[first:end]
+            first = end
 
 
 def list_context_ranges(segments: tuple[Segment, ...], segment: Segment) -> list[tuple[int, int]]:

@@ -20,13 +20,13 @@ import torch
 from torch import Tensor, nn
 
 from cluster.data.results import catch_invalid
-from cluster.engine.attention import upload
 from cluster.engine.checkpoint.formats import TOWERS
 from cluster.engine.images.batch import ChatImages, PackedImages
 from cluster.engine.images.files import decode
 from cluster.engine.images.processor import ImageProcessor
 from cluster.engine.packing import Batch, IntArray
 from cluster.engine.progress import heartbeat
+from cluster.engine.transfers import upload
 from cluster.engine.transformers_attention import disable_cudnn_attention
 from cluster.errors import InvalidInput
 from cluster.types import Encoding, ImageFile

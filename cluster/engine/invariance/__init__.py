@@ -12,7 +12,8 @@ could also depend on the batch on a GPU:
 
 - A matmul may split a sum among thread blocks (split-K), so that is forbidden. `fallbacks` reports
   the row counts that still give other bits. `numerics: fast` allows split-K and does not pad.
-- Attention may split its keys among thread blocks, so `varlen_attn` is called with one split.
+- Attention may split its keys among thread blocks. `tree` never does, and `varlen_attn` is called
+  with one split.
 - A sum over few rows uses more threads per row, so the head sums at least 16 rows, in float32.
 - torch's reductions may depend on the row count, so the Triton kernels for norms, rotary embeddings
   and SiLU compute each row independently.

@@ -16,6 +16,7 @@ from cluster.engine.invariance.probing import (
     candidate_sizes,
     choose_row_step,
     find_invariant_cpu_sizes,
+    list_fine_sizes,
     select_agreeing_sizes,
     select_vector_aligned,
 )
@@ -33,8 +34,9 @@ def find_invariant_sizes(
     """Return the token counts to pad batches to, so that results do not depend on the batch.
 
     The sizes go up to about `token_budget`. Each distinct weight shape is tested on random rows at
-    every size. The result is empty if no size is batch-invariant, or if the model has experts that
-    cannot be padded. The model must then run one conversation per forward pass.
+    every size, or at a sample if no row count matters on a GPU. The result is empty if no size is
+    batch-invariant, or if the model has experts that cannot be padded. The model must then run one
+    conversation per forward pass.
 
     Args:
         matmuls: The linear layers to check. The default is all those in the decoder of `module`.
@@ -46,7 +48,13 @@ def find_invariant_sizes(
         return find_invariant_cpu_sizes(
             matmuls or list_linear_layers(module.base_model), token_budget, _find_widths(module)
         )
-    agreeing = select_agreeing_sizes(module, candidate_sizes("cuda", token_budget), matmuls)
+    coarse = candidate_sizes("cuda", token_budget)
+    fine, sample = list_fine_sizes(coarse[-1])
+    tested = tuple(sorted({*coarse, *sample}))
+    passed = select_agreeing_sizes(module, tested, matmuls)
+    if passed == tested:
+        return fine
+    agreeing = tuple(size for size in passed if size in coarse)
     return agreeing or select_agreeing_sizes(module, (GPU_ANCHOR_ROWS,), matmuls)
 
 

@@ -10,6 +10,7 @@ restricts every later matmul of the process, so it is done only for a model that
 from __future__ import annotations
 
 import os
+import warnings
 
 import torch
 
@@ -32,4 +33,18 @@ def forbid_split_k(shrink_workspace: bool = True) -> None:
     matmul.allow_bf16_reduced_precision_reduction = off
     matmul.allow_fp16_reduced_precision_reduction = off
     if torch.cuda.is_available():
+        _prefer_cublaslt()
+
+
+def _prefer_cublaslt() -> None:
+    """Select the library that can forbid split-K, without torch's warning that it is experimental.
+
+    torch prints that warning from C++, where no filter applies, unless an operator is running.
+    """
+
+    def select(value: float) -> float:
         torch.backends.cuda.preferred_blas_library("cublaslt")
+        return value
+
+    with warnings.catch_warnings(action="ignore"):
+        torch.zeros(1, device="cpu").apply_(select)

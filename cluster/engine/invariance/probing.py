@@ -19,6 +19,11 @@ from cluster.engine.padding import round_up_to_bucket
 
 GPU_ROW_STEP = 256
 """On a GPU, each batch is padded to a multiple of this many tokens, for batch invariance."""
+GPU_FINE_ROW_STEP = 16
+"""The step on a GPU whose matmuls do not depend on the row count. With fewer rows, torch's
+reductions would."""
+GPU_FEW_ROWS = 1024
+"""cuBLAS changes its kernel most often below this row count."""
 
 ANCHOR_ROWS = 2048
 """The reference row count for batch invariance on a CPU. Batches are padded only to sizes at which
@@ -62,6 +67,13 @@ def candidate_sizes(device_type: str, token_budget: int) -> tuple[int, ...]:
     return tuple(
         range(GPU_ROW_STEP, -(-token_budget // GPU_ROW_STEP) * GPU_ROW_STEP + 1, GPU_ROW_STEP)
     )
+
+
+def list_fine_sizes(largest: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the multiples of `GPU_FINE_ROW_STEP` up to `largest`, and those of them to test."""
+    sizes = tuple(range(GPU_FINE_ROW_STEP, largest + 1, GPU_FINE_ROW_STEP))
+    n_few = GPU_FEW_ROWS // GPU_FINE_ROW_STEP
+    return sizes, (*sizes[:n_few], *sizes[n_few :: n_few + 1])
 
 
 @torch.inference_mode()

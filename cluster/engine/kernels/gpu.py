@@ -19,6 +19,7 @@ from cluster.engine.kernel_cache import ensure_triton_cache
 from cluster.engine.kernels.eager import FP8, FP8_MAX, MIN_SCALE
 from cluster.engine.native import has_c_compiler
 
+SOURCES = ("gpu_triton", "gpu_attention")
 DTYPES = (torch.bfloat16, torch.float16, torch.float32)
 HEAD_BLOCK = 8
 SILU_BLOCK = 1024
@@ -56,14 +57,14 @@ def rotate(
 ) -> None:
     heads = qkv[:, :-n_kv]
     n_rows, n_heads, size = heads.shape
-    block = _round_up_to_power_of_two(size // 2)
+    block = round_up_to_power_of_two(size // 2)
     constants = {
         "N_QUERIES": n_heads - n_kv,
         "N_KEYS": n_kv,
         "HALF": size // 2,
         "HEAD_BLOCK": HEAD_BLOCK,
         "BLOCK": block,
-        "num_warps": _count_warps(HEAD_BLOCK * block),
+        "num_warps": count_warps(HEAD_BLOCK * block),
     }
     arguments = heads, cosine_TS, sine_TS, *(norm_weights or (None, None)), float(eps)
     launch("rotate", (n_rows, -(-n_heads // HEAD_BLOCK)), arguments, constants, in_place=True)
@@ -73,7 +74,7 @@ def silu_mul(gate_up: Tensor) -> Tensor:
     n_rows = len(gate_up)
     width = gate_up.shape[1] // 2
     out_TI = gate_up.new_empty(n_rows, width)
-    constants = {"WIDTH": width, "BLOCK": SILU_BLOCK, "num_warps": _count_warps(SILU_BLOCK)}
+    constants = {"WIDTH": width, "BLOCK": SILU_BLOCK, "num_warps": count_warps(SILU_BLOCK)}
     launch("silu_mul", (n_rows, -(-width // SILU_BLOCK)), (gate_up, out_TI), constants)
     return out_TI
 
@@ -102,7 +103,7 @@ def gate_mul(gate_TI: Tensor, up_TI: Tensor, is_gelu: bool) -> None:
         "IS_GELU": is_gelu,
         "WIDTH": width,
         "BLOCK": SILU_BLOCK,
-        "num_warps": _count_warps(SILU_BLOCK),
+        "num_warps": count_warps(SILU_BLOCK),
     }
     grid = n_rows, -(-width // SILU_BLOCK)
     launch("gate_mul", grid, (gate_TI, up_TI), constants, in_place=True)
@@ -134,19 +135,20 @@ def launch(
 def load_kernel(name: str) -> Any:
     """Return a Triton kernel by name. Triton is imported on the first call."""
     ensure_triton_cache()
-    return getattr(import_module("cluster.engine.kernels.gpu_triton"), name)
+    modules = (import_module(f"cluster.engine.kernels.{source}") for source in SOURCES)
+    return next(getattr(module, name) for module in modules if hasattr(module, name))
 
 
 def _build_row_constants(x_TD: Tensor) -> dict[str, int]:
     """Return the launch constants for a kernel in which each Triton program handles one row."""
-    block = _round_up_to_power_of_two(x_TD.shape[1])
-    return {"WIDTH": x_TD.shape[1], "BLOCK": block, "num_warps": _count_warps(block)}
+    block = round_up_to_power_of_two(x_TD.shape[1])
+    return {"WIDTH": x_TD.shape[1], "BLOCK": block, "num_warps": count_warps(block)}
 
 
-def _count_warps(block: int) -> int:
+def count_warps(block: int) -> int:
     """Return the warp count, at most 16, that gives each thread 8 elements (a 16-byte load)."""
     return min(max(block // 256, 1), 16)
 
 
-def _round_up_to_power_of_two(n: int) -> int:
+def round_up_to_power_of_two(n: int) -> int:
     return 1 << (n - 1).bit_length()

@@ -8,17 +8,21 @@ from typing import Any
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.attention import blockwise, resolve_backend, varlen
+from cluster.engine.attention import GPU_KERNELS, blockwise, resolve_backend, varlen
 from cluster.engine.checkpoint import resolve_load_dtype
 from cluster.engine.checkpoint.formats import has_delta_layers, is_gemma4, list_layer_sizes
 from cluster.engine.checkpoint.model_files import find_base_model, has_bundled_adapter
 from cluster.engine.device import compute_dtype
-from cluster.engine.invariance.probing import GPU_ANCHOR_ROWS, GPU_ROW_STEP
+from cluster.engine.invariance.probing import GPU_ANCHOR_ROWS
 
 FRAGMENTATION = 1.25
 """The memory that a forward pass needs to have free, relative to its peak."""
-MERGED_ROWS = 5 * varlen.CASCADE_DEPTH
-"""The most queries of one chat whose earlier keys fit one piece of cascade attention."""
+DEFAULT_GRAPH_ROWS = 2048
+GRAPH_WORK = 280e9
+"""By default, a graph's tokens times a layer's weights are at most this. That takes an H200 about
+0.9 ms, as long as a slow host takes to launch a layer. A larger graph would only add padding."""
+GRAPH_BASE_BYTES = 96 * 2**20
+"""The memory of CUDA graphs beside activations: their inputs, and cuBLAS's workspaces."""
 PER_LAYER_COPIES = 6
 """The peak while Gemma 4 normalizes its per-layer inputs in float32, relative to their size."""
 SCAN_COPIES = 16
@@ -105,14 +109,11 @@ def _count_attention_values(config: EngineConfig, widths: _Widths, n_tokens: int
     """Return the most values that are alive while a layer attends to one chat."""
     qkv = widths.queries + 2 * widths.keys
     whole = n_tokens * (widths.hidden + qkv + max(widths.queries, widths.hidden))
-    if not _uses_varlen(config):  # Copies of the inputs and the output, and the mask's indices.
+    if not _uses_gpu_kernel(config):  # Copies of the inputs and the output, and the mask's indices.
         return whole + n_tokens * (qkv + 2 * widths.queries + 8 * blockwise.GPU_BLOCK)
-    n_earlier = sum(range(0, n_tokens, varlen.CASCADE_DEPTH))
-    n_keys = max(n_tokens, min(n_earlier, varlen.MAX_GATHERED_KEYS))
-    n_queries = min(n_tokens, MERGED_ROWS)
-    # An outdated torch needs a copy of the keys and values for every query head.
-    repeated = 2 * (n_keys + varlen.CASCADE_DEPTH) if varlen.is_torch_outdated() else 0
-    return whole + 2 * n_keys * widths.keys + max(repeated, 6 * n_queries) * widths.queries
+    # `tree` copies nothing, but its fallback must fit too.
+    repeated = widths.queries if varlen.is_torch_outdated() else 0
+    return whole + 2 * n_tokens * (widths.keys + repeated)
 
 
 def estimate_probe_bytes(config: EngineConfig, text: Any, is_fused: bool) -> int:
@@ -127,17 +128,24 @@ def estimate_probe_bytes(config: EngineConfig, text: Any, is_fused: bool) -> int
     return n_rows * (widest + widths.hidden) * itemsize
 
 
+def resolve_graph_rows(config: EngineConfig, text: Any) -> int:
+    """Return the most tokens of a batch that runs as a CUDA graph."""
+    rows = config.cuda_graph_rows
+    if rows is None:
+        widths = _Widths.read(text)
+        n_weights = widths.hidden * (3 * widths.inner + 2 * (widths.queries + widths.keys))
+        rows = min(int(GRAPH_WORK / n_weights), DEFAULT_GRAPH_ROWS)
+    return min(rows, config.token_budget)
+
+
 def estimate_graph_bytes(config: EngineConfig, text: Any) -> int:
-    """Return the memory of the CUDA graphs, which keep every layer's queries, keys and values."""
-    sizes = range(GPU_ROW_STEP, config.cuda_graph_rows + 1, GPU_ROW_STEP)
-    if not sizes or config.numerics == "reference":
+    """Return the memory of the CUDA graphs, which share the activations of the largest one."""
+    rows = resolve_graph_rows(config, text)
+    is_batch_shaped = _count_routes(text) or has_delta_layers(text)
+    is_packed = config.numerics != "reference" and _uses_gpu_kernel(config)
+    if not rows or not is_packed or is_batch_shaped or config.tensor_parallel > 1:
         return 0
-    widths = _Widths.read(text)
-    n_layers = int(text.num_hidden_layers)
-    per_row = n_layers * (widths.queries + 2 * widths.keys) + widths.queries + widths.hidden
-    kept = (sum(sizes) + sizes[-1]) * per_row * get_itemsize(config)  # A warm-up takes as much.
-    pool = 2 * estimate_activation_bytes(config, text, sizes[-1])
-    return int(FRAGMENTATION * (kept + pool)) * (1 + len(config.adapters))
+    return GRAPH_BASE_BYTES + int(FRAGMENTATION * estimate_activation_bytes(config, text, rows))
 
 
 def has_adapters(config: EngineConfig) -> bool:
@@ -153,7 +161,8 @@ def _get_dtype(config: EngineConfig) -> torch.dtype:
     return compute_dtype(resolve_load_dtype(config), torch.device("cuda"))
 
 
-def _uses_varlen(config: EngineConfig) -> bool:
+def _uses_gpu_kernel(config: EngineConfig) -> bool:
     if config.attention == "auto" and not torch.cuda.is_available():  # Assume a recent GPU.
         return get_itemsize(config) == 2
-    return resolve_backend(config.attention, torch.device("cuda"), _get_dtype(config)) == "varlen"
+    name = resolve_backend(config.attention, torch.device("cuda"), _get_dtype(config))
+    return name in GPU_KERNELS

@@ -70,21 +70,6 @@ class LlamaLayers:
         Args:
             max_rows: The most tokens that a row-wise step processes at once, or 0 for all.
         """
-        return self._forward(ids_T, positions_T, attend, rows_N, max_rows)
-
-    @torch.inference_mode()
-    def compute_hidden(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
-        """Return the final hidden states [T, D] of all tokens."""
-        return self._forward(ids_T, positions_T, attend, None, 0)
-
-    def _forward(
-        self,
-        ids_T: Tensor,
-        positions_T: Tensor,
-        attend: AttentionFn,
-        output_rows: Tensor | None,
-        max_rows: int,
-    ) -> Tensor:
         body = self._body
         layers = self._layers[: len(body.layers)]  # A self-check may run only the first layers.
         x_TD = body.embed_tokens(ids_T)
@@ -96,8 +81,8 @@ class LlamaLayers:
             del delta_TD
             attended = _attend(layer, qkv, attend)
             del qkv
-            if layer is layers[-1] and output_rows is not None:
-                attended, x_TD = (x.index_select(0, output_rows) for x in (attended, x_TD))
+            if layer is layers[-1]:
+                attended, x_TD = (x.index_select(0, rows_N) for x in (attended, x_TD))
             finish = partial(self._finish_layer, layer)
             delta_TD = map_rows(finish, max_rows, x_TD, attended, spare=attended)
             del attended

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import silu, softplus
 
-from cluster.engine.attention import Recurrence, upload
+from cluster.engine.attention import Recurrence
 from cluster.engine.packing import Batch, IntArray
 from cluster.engine.recurrence import ScanFn
 from cluster.engine.recurrence.delta_rules import (
@@ -29,6 +29,7 @@ from cluster.engine.recurrence.delta_rules import (
     run_torch_rule,
 )
 from cluster.engine.recurrence.pieces import BEFORE_START, Piece, States, split_into_pieces
+from cluster.engine.transfers import upload
 
 CPU_PIECE_TOKENS = 64
 GPU_PIECE_TOKENS = 512

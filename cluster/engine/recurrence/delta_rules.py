@@ -16,10 +16,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from cluster.engine.attention import upload
 from cluster.engine.environment import set_variable
 from cluster.engine.kernel_cache import ensure_triton_cache
 from cluster.engine.packing import IntArray
+from cluster.engine.transfers import upload
 from cluster.errors import install_hint
 
 DeltaRule = Callable[

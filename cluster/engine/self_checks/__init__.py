@@ -13,7 +13,7 @@ It compares hidden states and not just rewards, whose rounding could hide a faul
 - Each row and column of a test FP8 matmul is compared with float32.
 """
 
-from cluster.engine.self_checks.attention_kernel import is_attention_accurate, trace_attention
+from cluster.engine.self_checks.attention_kernel import check_attention_kernel, trace_attention
 from cluster.engine.self_checks.batch_invariance import is_batch_invariant
 from cluster.engine.self_checks.compiled_layers import (
     are_compiled_layers_accurate,
@@ -21,7 +21,6 @@ from cluster.engine.self_checks.compiled_layers import (
 )
 from cluster.engine.self_checks.cuda_graphs import (
     capture_graphs,
-    enable_cuda_graphs,
     list_graph_sizes,
 )
 from cluster.engine.self_checks.fused_layers import are_fused_layers_accurate
@@ -51,12 +50,11 @@ __all__ = [
     "are_fused_layers_accurate",
     "build_trial_chats",
     "capture_graphs",
+    "check_attention_kernel",
     "check_packing",
     "check_prefix_cache",
     "compute_trial_states",
     "count_trial_layers",
-    "enable_cuda_graphs",
-    "is_attention_accurate",
     "is_batch_invariant",
     "is_module_kernel_accurate",
     "is_scan_accurate",

@@ -17,8 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from cluster.engine.attention import AttentionFn, LayerAttention, resolve_backend
-from cluster.engine.attention.varlen import CASCADE_DEPTH
+from cluster.engine.attention import GPU_KERNELS, AttentionFn, LayerAttention, resolve_backend
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.packing import NO_SHARING, Batch, pack
 from cluster.engine.padding import pad_rows
@@ -31,6 +30,8 @@ LENGTHS = (75, 110, 3, 130, 250)
 """The token counts of the self-check's random conversations. The first two share a prompt. One
 batch of all five is padded to a larger size than any of them alone, so different sizes are
 compared."""
+LONG_PROMPT_TOKENS = 4096
+"""On a GPU, two more conversations share a prompt of about this length."""
 CROWD_CHATS, CROWD_TOKENS = 256, 4
 """The size of a batch of many short conversations, which a GPU runs without padding. FlashAttention
 selects kernels by the number of sequences and by the longest one."""
@@ -49,7 +50,7 @@ def is_batch_invariant(
     with limit_layers(model.module):
         if not _match_alone(model, batches, chats):
             return False
-        if resolve_backend(model.attention, model.device, model.dtype) != "varlen":
+        if resolve_backend(model.attention, model.device, model.dtype) not in GPU_KERNELS:
             return True
         crowd = _build_crowd(model, max_tokens)
         return _match_alone(model, [pack(crowd, "invariant", NO_SHARING)], crowd[:2])
@@ -77,7 +78,7 @@ def _trace(model: PackedRewardModel, batch: Batch, chats: Sequence[Encoding]) ->
 
         return run
 
-    hidden_ND = model.compute_pooled(batch, record)[: len(chats)].cpu()
+    hidden_ND = model.compute_pooled(batch, watch=record)[: len(chats)].cpu()
     by_token = torch.stack(checksums, 1).cpu()
     return [
         [hidden_ND[i], by_token[batch.find_rows(i, np.arange(chat.n_tokens))]]
@@ -111,18 +112,14 @@ def _build_crowd(model: PackedRewardModel, max_tokens: int) -> list[Encoding]:
 
 
 def _build_chats(model: PackedRewardModel, max_tokens: int) -> list[Encoding]:
-    """Return conversations of random token ids for the self-check.
-
-    On a GPU, if `max_tokens` allows, two are longer than `CASCADE_DEPTH`, the length beyond which
-    attention is split into two calls.
-    """
+    """Return conversations of random token ids for the self-check."""
     rng = np.random.default_rng(0)
     vocab_size = model.module.config.get_text_config().vocab_size
-    deep = (CASCADE_DEPTH + 90, CASCADE_DEPTH + 200)
-    deep_lengths = deep if model.device.type == "cuda" and max_tokens > CASCADE_DEPTH else ()
+    deep = (LONG_PROMPT_TOKENS + 90, LONG_PROMPT_TOKENS + 200)
+    deep_lengths = deep if model.device.type == "cuda" and max_tokens > LONG_PROMPT_TOKENS else ()
     chats = [rng.integers(0, vocab_size, n, dtype=np.int32) for n in (*LENGTHS, *deep_lengths)]
     shared = min(SHARED_PROMPT_TOKENS, max_tokens - 1)
     chats[0][:shared] = chats[1][:shared]
     if deep_lengths:
-        chats[-2][: CASCADE_DEPTH + 30] = chats[-1][: CASCADE_DEPTH + 30]
+        chats[-2][: LONG_PROMPT_TOKENS + 30] = chats[-1][: LONG_PROMPT_TOKENS + 30]
     return [Encoding(ids[:max_tokens]) for ids in chats]

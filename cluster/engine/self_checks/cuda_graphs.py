@@ -1,103 +1,117 @@
-"""CUDA graph capture and its self-check: a replay must be bitwise equal to the eager forward pass.
+"""CUDA graph capture and its self-check: a replay must be bitwise equal to a plain forward pass.
 
-A trial batch runs through the graph of each bucket size. If a result differs, or the model cannot
-be captured, the engine runs without graphs and logs one warning.
+A trial batch that reads the prefix cache runs through the graph of each size. If a result differs,
+or the model cannot be captured, the engine runs without graphs and logs one warning.
 """
 
 from __future__ import annotations
 
-import logging
+import gc
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, cast
 
 import numpy as np
 import torch
+from torch import Tensor
 
-from cluster.engine.invariance import GPU_ROW_STEP, candidate_sizes
-from cluster.engine.model.compiled import CudaRecorder, ForwardGraph, Recorder, WarmUpRecorder
+from cluster.engine.invariance import has_experts
+from cluster.engine.model.capture import Recorder
+from cluster.engine.model.graphs import GraphShape
 from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.packing import Batch, pack
+from cluster.engine.out_of_memory import is_out_of_memory
+from cluster.engine.packing import pack
 from cluster.engine.padding import pad_rows
+from cluster.engine.prefix_cache import Layout, PrefixCache, count_bytes_per_token
 from cluster.engine.self_checks.trials import (
     MIN_SHARED_TOKENS,
+    are_equal,
     build_trial_chats,
     summarize_error,
 )
 from cluster.errors import ModelRefused
+from cluster.types import Encoding
 
-log = logging.getLogger(__name__)
-
-
-def enable_cuda_graphs(model: PackedRewardModel, max_rows: int, max_tokens: int) -> None:
-    """Capture a CUDA graph for each padded batch size up to `max_rows` tokens, if on a GPU."""
-    sizes = list_graph_sizes(model, max_rows)
-    if not sizes or model.device.type != "cuda":
-        return
-    create_stream: Any = torch.cuda.Stream
-    stream = create_stream(model.device)  # The default stream cannot be captured.
-    stream.wait_stream(torch.cuda.current_stream(model.device))
-    with torch.cuda.device(model.device), torch.cuda.stream(stream):
-        capture_graphs(model, sizes, max_tokens, CudaRecorder())
-    torch.cuda.current_stream(model.device).wait_stream(stream)
+SMALLEST_SIZE = 128
+SIZE_STEP = 256
+"""Sizes grow by this many rows, or by at most a quarter if that is more."""
+CACHE_TOKENS = 128
 
 
 def list_graph_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]:
-    """Return the padded batch sizes, up to `max_rows` tokens, to capture CUDA graphs for."""
-    if model.numerics == "invariant":
-        return tuple(size for size in model.row_sizes if size <= max_rows)
-    if model.numerics == "reference":
+    """Return the padded batch sizes, up to `max_rows` tokens, to capture CUDA graphs for.
+
+    The launches of a scan and of a mixture of experts depend on the batch, so they get none. Nor
+    does a tensor-parallel model, whose ranks would have to capture together.
+    """
+    is_packed = model.forward_path == "packed" and model.attention == "tree"
+    if not is_packed or model.scan or model.n_devices > 1 or has_experts(model.module):
         return ()
-    return tuple(size for size in candidate_sizes("cuda", max_rows) if size <= max_rows)
+    sizes = [SMALLEST_SIZE, SIZE_STEP]
+    while sizes[-1] < max_rows:
+        sizes.append(sizes[-1] + max(SIZE_STEP, 1 << (sizes[-1].bit_length() - 3)))
+    allowed = model.row_sizes or sizes
+    return tuple(size for size in sizes if size <= max_rows and size in allowed)
 
 
 @torch.inference_mode()
 def capture_graphs(
-    model: PackedRewardModel, sizes: Sequence[int], max_tokens: int, recorder: Recorder
+    model: PackedRewardModel,
+    sizes: Sequence[int],
+    recorder: Recorder,
+    layout: Layout,
+    max_tokens: int,
+    is_proven: bool = False,
 ) -> None:
-    """Capture a CUDA graph for each token count in `sizes`, and compare it with an eager run.
+    """Give `model` a CUDA graph for each token count in `sizes`, or none if one fails.
 
-    If any capture or comparison fails, `model` runs without graphs.
+    Args:
+        layout: The layout of the model's prefix cache. It is empty if there is no cache.
+        is_proven: Whether these sizes have passed before. Only the smallest is then compared.
     """
+    shapes = [GraphShape.of(size, model.row_sizes) for size in sizes]
     chats = build_trial_chats(model.module.config, max_tokens)
-    trial = pack(chats, model.numerics, MIN_SHARED_TOKENS)
-    graphs: dict[int, ForwardGraph] = {}
+    checked = shapes[:1] if is_proven else shapes
+    model.graphs = None
     try:
-        for size in sorted(sizes, reverse=True):  # Smaller graphs reuse the largest one's memory.
-            graphs[size] = _capture(model, pad_rows(trial, (size,)), recorder)
+        # This also compiles and loads the kernels, which must not happen during a capture.
+        expected = [_run_trial(model, shape, chats, layout) for shape in checked]
+        if model.device.type == "cuda":
+            gc.collect()  # Freeing a dead graph would end a capture.
+            torch.cuda.empty_cache()  # During a capture, torch cannot release its cached memory.
+        model.capture_graphs(shapes, recorder)
+        for shape, outputs in zip(checked, expected, strict=True):
+            if not are_equal(_run_trial(model, shape, chats, layout), outputs):
+                raise ModelRefused(
+                    f"the graph for {shape.n_rows} tokens differs from a plain forward pass"
+                )
     except Exception as error:
-        model.graphs = {}
-        model.record_fallback(f"Running without CUDA graphs: {summarize_error(error)}")
-        return
-    model.graphs = graphs
-    log.info(
-        "%s: captured CUDA graphs for batches of %s tokens.",
-        type(model.module).__name__,
-        sorted(graphs),
-    )
+        model.graphs = None
+        cause = "too little memory was free" if is_out_of_memory(error) else summarize_error(error)
+        model.record_fallback(f"Running without CUDA graphs: {cause}")
 
 
-def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> ForwardGraph:
-    """Capture a CUDA graph for the token count of `batch`, and check it. Capture errors propagate.
+def _run_trial(
+    model: PackedRewardModel, shape: GraphShape, chats: list[Encoding], layout: Layout
+) -> list[Tensor]:
+    """Store a prompt, and return the outputs of a batch of `shape` that reads it.
 
-    Raises:
-        ModelRefused: The graph's result differs from the eager result.
+    The batch fills all outputs, so that a plain pass multiplies matrices of the same shapes.
     """
-    n_rows = batch.n_unique_tokens
-    # Compare rows from the whole graph, but no more than the smallest bucket holds, to save time.
-    sample = np.random.default_rng(0).permutation(n_rows)[:GPU_ROW_STEP]
-    batch = replace(batch, last_token_N=sample)
-    # A graph computes all rows of the last layer, but the fused layers compute only the rows that
-    # the head reads. In `fast` that changes the rounding, so the expected result uses all rows too.
-    all_rows = cast(ForwardGraph, model.compute_hidden)
-    model.graphs = {} if model.numerics == "invariant" else {n_rows: all_rows}
-    expected_ND = model.compute_pooled(batch)
-    ForwardGraph(n_rows, model.device).record(model.compute_hidden, WarmUpRecorder())
-    graph = ForwardGraph(n_rows, model.device)
-    graph.record(model.compute_hidden, recorder)
-    model.graphs = {n_rows: graph}
-    if not torch.equal(model.compute_pooled(batch), expected_ND):
-        raise ModelRefused(
-            f"the graph for {n_rows} tokens gives different results than the eager forward pass"
-        )
-    return graph
+    cache = PrefixCache(CACHE_TOKENS * count_bytes_per_token(layout), layout)
+    cache.allocate(fill=torch.nan)
+    outputs = []
+    for part in (chats[:1], chats[1:]) if layout else (chats,):
+        cached = [cache.match(chat.input_ids[:-1]) for chat in part]
+        batch = pack(part, model.numerics, MIN_SHARED_TOKENS, cached)
+        n_own = min(batch.n_unique_tokens, shape.n_outputs // 2)
+        own = np.linspace(0, batch.n_unique_tokens - 1, n_own)
+        padding = np.arange(shape.n_rows - shape.n_outputs + n_own, shape.n_rows)
+        rows = np.concatenate([own.astype(np.int64), padding])
+        with cache.use(batch, part) as forward:
+            full = replace(pad_rows(batch, (shape.n_rows,)), last_token_N=rows)
+            hidden_RD = model.compute_pooled(full, forward)
+            outputs.append(hidden_RD.cpu())
+            if model.custom_head is None:
+                rewards_R = model(full, forward) if model.graphs else model.apply_head(hidden_RD)
+                outputs.append(rewards_R.cpu())
+    return outputs

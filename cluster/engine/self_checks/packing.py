@@ -164,10 +164,10 @@ def describe_difference(
 
     batch = pack(chats, model.numerics, MIN_SHARED_TOKENS)
     try:
-        hidden_ND = run_if_it_fits(model.compute_pooled, batch, count_calls)
+        hidden_ND = run_if_it_fits(model.compute_pooled, batch, None, count_calls)
         if hidden_ND is None:  # Another process may have held the memory for a moment.
             calls.clear()
-            hidden_ND = model.compute_pooled(batch, count_calls)
+            hidden_ND = model.compute_pooled(batch, None, count_calls)
         rewards_N = model.apply_head(hidden_ND)
     except RewardError as error:
         return str(error)

@@ -12,8 +12,7 @@ Shape legend: R response tokens, D hidden size.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -42,13 +41,15 @@ def check_prefix_cache(model: PackedRewardModel, layout: Layout, max_tokens: int
     """Return why `model` cannot use a prefix cache with `layout`, or None if it can."""
     try:
         with (
-            nullcontext() if model.numerics == "invariant" else _without_fp8_rounding(model),
+            nullcontext()
+            if model.numerics == "invariant"
+            else disable_input_rounding(model.module),
             limit_layers(model.module) if _can_check_on_two_layers(model) else nullcontext(),
         ):
             reason = run_if_it_fits(_describe_difference, model, layout, max_tokens)
             if reason is None:  # Another process may have held the memory for a moment.
                 reason = _describe_difference(model, layout, max_tokens)
-    except (RuntimeError, LookupError) as error:
+    except Exception as error:  # Compilers and drivers raise many types.
         if is_out_of_memory(error):
             return NO_MEMORY_TO_CHECK
         return f"the self-check raised {summarize_error(error)}"
@@ -77,7 +78,10 @@ def _describe_difference(model: PackedRewardModel, layout: Layout, max_tokens: i
 def _run(
     model: PackedRewardModel, cache: PrefixCache, chat: Encoding
 ) -> tuple[Tensor, list[Tensor]]:
-    """Return the response's hidden states, and the prompt's keys and values in each layer."""
+    """Return the response's hidden states, and the prompt's keys and values in each layer.
+
+    Those come from the cache after a hit, and from the layers otherwise.
+    """
     n_prompt = chat.prompt_len
     batch = pack([chat], model.numerics, cached=[cache.match(chat.input_ids[:n_prompt])])
     rows_R = batch.find_rows(0, np.arange(n_prompt, chat.n_tokens))
@@ -85,13 +89,19 @@ def _run(
 
     def record(attend: AttentionFn) -> AttentionFn:
         def run(query: Tensor, key: Tensor, value: Tensor, layer: LayerAttention) -> Tensor:
-            prompt_states.extend(states[:, :n_prompt].clone() for states in (key, value))
-            return attend(query, key, value, layer)
+            out = attend(query, key, value, layer)
+            if batch.n_cached:
+                prompt_states.append(forward.read(layer.layer))
+            else:
+                parts = [states[:, :n_prompt].transpose(0, 1).flatten(1) for states in (key, value)]
+                prompt_states.append(torch.cat(parts, 1))
+            return out
 
-        return forward.wrap(run)
+        return run
 
     with cache.use(batch, [chat]) as forward, torch.inference_mode():
-        return model.compute_pooled(replace(batch, last_token_N=rows_R), record), prompt_states
+        hidden_RD = model.compute_pooled(replace(batch, last_token_N=rows_R), forward, record)
+    return hidden_RD, prompt_states
 
 
 def _build_responses(config: Any, max_tokens: int) -> tuple[Encoding, Encoding]:
@@ -108,18 +118,6 @@ def _build_responses(config: Any, max_tokens: int) -> tuple[Encoding, Encoding]:
     responses = rng.integers(0, text.vocab_size, (2, RESPONSE_TOKENS), dtype=np.int32)
     first, second = (Encoding(np.concatenate([prompt, row]), length) for row in responses)
     return first, second
-
-
-@contextmanager
-def _without_fp8_rounding(model: PackedRewardModel) -> Iterator[None]:
-    """Stop FP8 layers from rounding their inputs. A CUDA graph would replay that rounding."""
-    graphs = model.graphs
-    model.graphs = {}
-    try:
-        with disable_input_rounding(model.module):
-            yield
-    finally:
-        model.graphs = graphs
 
 
 def _can_check_on_two_layers(model: PackedRewardModel) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from cluster.engine.attention import GPU_KERNELS
 from cluster.engine.checkpoint.formats import TOWERS, get_text_model
 from cluster.engine.model.llama_layers import list_kernel_choices
 from cluster.engine.model.merged_linear import PiecewiseUpcastLinear
@@ -140,7 +141,7 @@ def is_half_only(model: PackedRewardModel) -> bool:
 
     A float32 copy of the model must then use the `eager` backend.
     """
-    return model.device.type == "cuda" or model.attention == "varlen"
+    return model.device.type == "cuda" or model.attention in GPU_KERNELS
 
 
 def count_layers(module: Any) -> int:

@@ -13,15 +13,13 @@ a token budget of 16,384.
 - GB is the total memory traffic. Other GB is the traffic outside matmuls and attention, including
   cache writes; it is the sum of `gather` and `elementwise` in the `--json` output.
 - ms is a lower bound, not a measurement. It comes from the data sheet of an H200 (989 TFLOP/s, 4.8
-  TB/s), with FlashAttention-2 at 35% of the peak and 9 us per kernel launch. Triton and attention
+  TB/s), with attention at 35% of the peak and 9 us per kernel launch. Triton and attention
   launches cost the host more, so small batches are slower than this without CUDA graphs.
 - Of peak is the useful FLOP/s, without padding, as a share of the data sheet's peak.
 
-The number of kernels in a forward pass depends on whether the batch shares prefixes and reads the
-prefix cache, but not on the number of conversations. FP8 adds kernels. Contexts beyond 4,096 tokens
-add those of cascade attention, and a conversation that exceeds the token budget splits its matmuls
-into pieces. Long shared prefixes increase memory traffic, because their keys are gathered for each
-response.
+The number of kernels in a forward pass does not depend on the batch. FP8 adds kernels, and a
+conversation that exceeds the token budget splits its matmuls into pieces. Attention's traffic
+counts only the batch's own keys, once.
 
 The host does not synchronize with the GPU until it reads the rewards. The estimate excludes packing
 on the host, and assumes the launch cost of torch's eager operators.
@@ -41,7 +39,7 @@ from cluster.config import EngineConfig
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.engine import Engine
 from cluster.engine.invariance import candidate_sizes
-from cluster.engine.model.compiled import ForwardGraph
+from cluster.engine.model.graphs import GraphShape
 from cluster.engine.model.llama_layers import build_fused_layers
 from cluster.engine.model.model import PackedRewardModel, find_compute_weight
 from cluster.engine.packing import Batch, pack
@@ -223,7 +221,9 @@ def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
     A real engine enables some optimizations only after checking them at load time. Here, all those
     checks are assumed to pass.
     """
-    model = PackedRewardModel(module, numerics, attention="varlen")
+    model = PackedRewardModel(
+        module, numerics, attention="eager" if numerics == "reference" else "tree"
+    )
     config = EngineConfig(model="tiny", numerics=numerics, token_budget=token_budget)
     if numerics == "invariant":
         model.row_sizes = candidate_sizes("cuda", token_budget)
@@ -257,15 +257,16 @@ def _run_counted(
         if graphs:
             sizes = candidate_sizes("cuda", GRAPH_ROWS)
             n_rows = pad_rows(engine.pack_batch(encodings), sizes).n_unique_tokens
-            model.graphs = {n_rows: ForwardGraph(n_rows, META)}
-            model.graphs[n_rows].record(model.compute_hidden, CountingRecorder(counter))
+            model.capture_graphs(
+                [GraphShape.of(n_rows, model.row_sizes)], CountingRecorder(counter)
+            )
             counter.reset()
         for indices in engine.plan_batches(encodings):
             members = [encodings[i] for i in indices]
             batch = engine.pack_batch(members)
             with engine.prefix_cache.use(batch, members) as forward:
-                model(batch, forward.wrap)
-            batches.append(pad_rows(batch, tuple(model.graphs) or model.row_sizes))
+                model(batch, forward)
+            batches.append(pad_rows(batch, model.graphs.sizes if model.graphs else model.row_sizes))
     return counter, batches
 
 

@@ -14,6 +14,7 @@ from typing import Any, get_args
 import torch
 
 from cluster.config import EngineConfig
+from cluster.engine.attention_choice import select_attention
 from cluster.engine.device import compute_dtype
 from cluster.engine.execution_plan import configure_layers
 from cluster.engine.model.model import PackedRewardModel
@@ -178,7 +179,7 @@ def _build_engine_candidate(
             part = [encodings[i] for i in group]
             batch = pack(part, numerics, shared, list(map(find_cached, part)))
             with cache.use(batch, part) as forward:
-                model(batch, forward.wrap).tolist()
+                model(batch, forward).tolist()
 
     def units(encodings: Sequence[Encoding]) -> Iterator[tuple[Unit, Sequence[Encoding]]]:
         parts = [[e] for e in encodings] if numerics == "reference" else [list(encodings)]
@@ -198,6 +199,8 @@ def _build_packed_model(module: Any, numerics: Numerics, largest_forward: int) -
     dtype = compute_dtype(config, module.score.weight.device)
     duplicate = _copy_module(module).to(dtype)
     model = PackedRewardModel(duplicate, numerics, checkpoint_dtype=module.dtype)
+    if model.device.type == "cuda" and numerics != "reference":
+        select_attention(model, largest_forward)
     configure_layers(model, largest_forward)
     return model
 

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import torch
 from torch import Tensor
@@ -23,6 +23,7 @@ from torch.utils._pytree import tree_leaves
 
 from cluster.engine.kernels import gpu
 
+Result = TypeVar("Result")
 Kind = Literal["matmul", "attention", "gather", "elementwise"]
 """The category of a kernel. `gather` is indexing, concatenation and copies, which only move
 bytes."""
@@ -32,6 +33,7 @@ FREE_OPS = _ALLOCATIONS | {"_unsafe_view", "detach", "detach_", "lift_fresh", "a
 """The operators that launch no kernel."""
 _GATHERS = {"embedding", "index_select", "index"}
 _MOVES = _GATHERS | {"cat", "copy_", "clone", "_to_copy", "index_copy_", "index_put_"}
+_TRITON_KINDS: dict[str, Kind] = {"attend": "attention", "store": "gather"}
 _MATMULS = {"mm", "bmm", "addmm", "baddbmm", "_scaled_mm"}
 
 
@@ -107,19 +109,19 @@ class OpCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
 class CountingRecorder:
     """Emulates CUDA graph capture: each replay counts the captured kernels as one launch."""
 
+    is_broken = False
+
     def __init__(self, counter: OpCounter) -> None:
         self._counter = counter
-        self._before = 0, 0
 
-    def begin(self) -> None:
-        self._before = len(self._counter.kernels), self._counter.launches
-
-    def end(self) -> Callable[[], None]:
-        first, launches = self._before
+    def record(self, run: Callable[[], Result]) -> tuple[Callable[[], None], Result]:
+        first = len(self._counter.kernels)
+        launches = self._counter.launches
+        result = run()
         recorded = self._counter.kernels[first:]
         del self._counter.kernels[first:]
         self._counter.launches = launches
-        return partial(self._counter.launch, recorded)
+        return partial(self._counter.launch, recorded), result
 
 
 class FusedKernels(TorchFunctionMode):
@@ -142,7 +144,10 @@ class FusedKernels(TorchFunctionMode):
         if func is gpu.launch:
             name, _, arguments, _, in_place = args
             moved = sum(map(_bytes, tensors_in(arguments))) + in_place * _bytes(arguments[0])
-            return self._counter.launch([Kernel(name, "elementwise", 0.0, moved)])
+            if name == "store":  # It writes what it reads, at addresses that are in a tensor.
+                moved *= 2
+            kind = _TRITON_KINDS.get(name, "elementwise")
+            return self._counter.launch([Kernel(name, kind, 0.0, moved)])
         if func is not scaled_dot_product_attention:
             return func(*args, **(kwargs or {}))
         query, _, value = args[:3]

@@ -13,7 +13,6 @@ import torch
 from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from cluster.config import EngineConfig
-from cluster.engine.attention.varlen import CASCADE_DEPTH
 from cluster.engine.device import compute_dtype, configure_cublas
 from cluster.engine.engine import Engine
 from cluster.engine.invariance import candidate_sizes, find_invariant_sizes, list_linear_layers
@@ -32,6 +31,7 @@ from cluster.types import Encoding
 GIB = 2**30
 CHAT_TOKENS = 300
 TURN_TOKENS = 75
+SYSTEM_TOKENS = 4000
 TIMING_S = 2.0
 """The seconds for which each timing is repeated."""
 N_PROMPTS = {"cuda": 16, "cpu": 2}
@@ -66,7 +66,7 @@ class EngineResult:
     """The correctness and speed results of one engine configuration.
 
     Attributes:
-        verified: The result of the comparison with plain Transformers, or "" if it was skipped.
+        verified: The result of the comparison with plain Transformers.
         is_invariant: The outcome of `check_invariance`, or None outside `invariant` numerics.
         peak_share: The useful FLOP/s, with shared prefixes counted once, as a share of the
             measured matmul peak.
@@ -88,8 +88,7 @@ class EngineResult:
 def measure(config: EngineConfig) -> EngineResult:
     """Verify `config`, check its batch invariance, and time rollouts and a single conversation."""
     configure_cublas(config)  # This must precede the first matmul of the Transformers reference.
-    # The self-check at load has compared CUDA graphs with the forward pass that they capture.
-    verified, passed = ("", True) if config.cuda_graph_rows else _verify(config)
+    verified, passed = _verify(config)
     engine = Engine.load(config)
     module = engine.model.module
     device = engine.model.device
@@ -148,12 +147,11 @@ def check_invariance(engine: Engine) -> bool:
 
     Scoring each conversation alone is compared with one batch with shared prefixes, with prefix
     cache hits, and with matmuls that are split into pieces. The conversations are the turns of two
-    episodes under one system prompt. If the model's context length allows it, that prompt is long
-    enough for cascade attention.
+    episodes under one system prompt.
     """
     rng = np.random.default_rng(0)
     vocab_size = engine.info.vocab_size
-    n_system = max(1, min(CASCADE_DEPTH - TURN_TOKENS, engine.info.max_tokens - 3 * TURN_TOKENS))
+    n_system = max(1, min(SYSTEM_TOKENS, engine.info.max_tokens - 3 * TURN_TOKENS))
     system = rng.integers(0, vocab_size - 1, n_system, dtype=np.int32)
     chats = [
         Encoding(np.concatenate([system, episode.input_ids[: n_turns * TURN_TOKENS]]))
@@ -162,15 +160,17 @@ def check_invariance(engine: Engine) -> bool:
     ]
 
     def score_uncached(encodings: Sequence[Encoding]) -> list[float]:
-        engine.prefix_cache.clear()
+        engine.prefix_cache.forget()
         return score(engine, encodings)
 
     expected = [score_uncached([chat])[0] for chat in chats]
     results = [score_uncached(chats), score(engine, chats)]
     sizes = engine.model.row_sizes
-    engine.model.row_sizes = sizes[:2]  # The conversations now exceed the largest matmul.
+    # The conversations now exceed the largest matmul.
+    engine.model.row_sizes = tuple(size for size in sizes if size <= 512) or sizes[:1]
     try:
-        results.append(score_uncached(chats))
+        with engine.model.without_graphs():
+            results.append(score_uncached(chats))
     finally:
         engine.model.row_sizes = sizes
     return all(rewards == expected for rewards in results)
@@ -186,7 +186,7 @@ def score(engine: Engine, encodings: Sequence[Encoding]) -> list[float]:
 
 
 def time_engine(engine: Engine, encodings: Sequence[Encoding]) -> float:
-    return measure_median_s(lambda: score(engine, encodings), engine.prefix_cache.clear)
+    return measure_median_s(lambda: score(engine, encodings), engine.prefix_cache.forget)
 
 
 def measure_median_s(run: Callable[[], object], clear_cache: Callable[[], None]) -> float:

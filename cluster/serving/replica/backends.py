@@ -15,11 +15,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
 from cluster.config import EngineConfig, FakeGpuConfig
+from cluster.engine.pending import PendingScores
 from cluster.errors import ModelRefused, RewardError, UnknownAdapter
 from cluster.types import SCORING_VERSION, Encoding, ModelInfo, Packed, Score, TokenIds
 
@@ -111,6 +112,17 @@ class SupportsWeightUpdates(Protocol):
 
         The names and shapes of the tensors must match `shapes`.
         """
+
+
+def start_scoring(backend: Backend, encodings: Sequence[Encoding]) -> PendingScores:
+    """Start to score `encodings`. Only the engine returns before its device has finished."""
+    # A user's subclass or wrapper also has the method, but its own `score` must run.
+    if "start_scoring" in vars(type(backend)):
+        engine: Any = backend
+        pending: PendingScores = engine.start_scoring(encodings)
+        return pending
+    scores = backend.score(encodings) if encodings else []
+    return PendingScores(None, lambda: scores)
 
 
 def needs_all_tensors(backend: Backend) -> bool:

@@ -217,7 +217,7 @@ def stored_as(storage, family="Qwen2"):
 @torch.inference_mode()
 def fused(layers):
     ids_T = torch.arange(20)
-    return layers.compute_hidden(ids_T, ids_T, causal_attention)
+    return layers.compute_pooled(ids_T, ids_T, causal_attention, ids_T)
 
 
 @torch.inference_mode()
@@ -270,8 +270,8 @@ def test_fp8_inputs_are_rounded_as_in_the_transformers_forward():
     def attend_to_self(query, key, value, layer):
         return value.repeat_interleave(len(query) // len(key), 0).transpose(0, 1)
 
-    actual = build_fused_layers(module).compute_hidden(
-        ids_T, torch.zeros_like(ids_T), attend_to_self
+    actual = build_fused_layers(module).compute_pooled(
+        ids_T, torch.zeros_like(ids_T), attend_to_self, torch.arange(len(ids_T))
     )
     assert (actual - expected).abs().median() < 1e-5
 

@@ -212,7 +212,7 @@ async def test_a_replica_without_memory_says_so_and_stays(lone):
 async def test_a_model_whose_outputs_always_vary_is_not_checked(make, loaded):
     noisy = copy.copy(loaded)
     counter = itertools.count()
-    noisy.compute_rewards = lambda batch, _: [float(next(counter))] * len(batch)
+    noisy.compute_rewards = lambda batch, _: torch.tensor([float(next(counter))] * len(batch))
     lone = await make(lambda _: noisy).start()
 
     await lone.nap()
@@ -225,12 +225,14 @@ def start_with_noise(make, loaded, shares_at_load):
     limit = compute_limit("float32", [1.0])
     shares = iter(shares_at_load)
     noisy = copy.copy(loaded)
-    noisy.compute_rewards = lambda batch, _: [1 + next(shares, 0) * limit] * len(batch)
+    noisy.compute_rewards = lambda batch, _: torch.tensor(
+        [1 + next(shares, 0) * limit] * len(batch)
+    )
     return make(lambda _: noisy).start()
 
 
 def return_always(engine, output):
-    engine.compute_rewards = lambda batch, _: [output] * len(batch)
+    engine.compute_rewards = lambda batch, _: torch.tensor([output] * len(batch))
 
 
 @pytest.mark.parametrize("shares", [[0, 0.2], [0, 0, 0, 0.2], [0, 5]], ids=str)
@@ -283,7 +285,7 @@ async def test_a_batch_that_breaks_a_replica_counts_only_after_a_good_check(lone
         lone.engine.compute_rewards = Mock(side_effect=CUDNN_ERROR)
         raise CUDNN_ERROR
 
-    lone.engine.score = break_device
+    lone.engine.start_scoring = break_device
     hold = await lone.replica.hold() if is_alone else None
 
     with pytest.raises(RuntimeError if is_alone else Loading) as raised:

@@ -100,12 +100,11 @@ def save_sparse_checkpoint(folder, model_type="llama", **changes):
 
 def list_fallbacks(info):
     """Return a model's fallbacks, without the advice to install newer packages."""
-    advice = "with torch 2.11", "FlashAttention 2 is slow", "slow without fla"
-    return [line for line in info.fallbacks if not any(text in line for text in advice)]
+    return [line for line in info.fallbacks if "slow without fla" not in line]
 
 
 def read_counter(name):
-    """Return `launches`, or the latest matmul's `workspace_bytes` or `reduction_mask`."""
+    """Return `launches`, `copies` or `waits`, or a setting of the latest matmul."""
     return get_variable(name).value
 
 

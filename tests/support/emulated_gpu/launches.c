@@ -1,7 +1,7 @@
 // Kernel launches, which are checked and counted, and streams with graph capture.
 #include "emulator.h"
 
-long long emulated_launches;
+long long emulated_launches, emulated_waits;
 static cudaStream_t captured_stream;
 static unsigned long long capture_id;
 
@@ -77,10 +77,12 @@ bool emulated_is_capturing(void) { return captured_stream; }
 static cudaGraph_t current_graph(void) { return (cudaGraph_t)(capture_id << 8); }
 
 cudaError_t cudaDeviceSynchronize(void) {
+  emulated_waits++;
   return captured_stream ? emulated_fail(cudaErrorStreamCaptureUnsupported) : cudaSuccess;
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return cudaDeviceSynchronize(); }
+cudaError_t cudaEventSynchronize(cudaEvent_t event) { return cudaDeviceSynchronize(); }
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int *least, int *greatest) {
   *least = 0;

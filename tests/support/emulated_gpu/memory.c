@@ -90,8 +90,11 @@ CUresult cuPointerGetAttribute(void *out, CUpointer_attribute attribute, CUdevic
   return CUDA_SUCCESS;
 }
 
+long long emulated_copies;
+
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, enum cudaMemcpyKind kind,
                             cudaStream_t stream) {
+  emulated_copies++;
   if (emulated_values) {
     if (!emulated_is_capturing()) memmove(to, from, size);
   } else if (kind == cudaMemcpyDeviceToHost && size <= MAX_READ_BYTES) {

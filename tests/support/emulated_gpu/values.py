@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
 import torch
+from support import tree_kernels
 from support.varlen import emulated
 from torch.nn.attention.varlen import AuxRequest
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
@@ -100,7 +101,7 @@ def quantize_rows(x, values, scales, largest, min_scale, **_):
     values.copy_(x.float() / scales)
 
 
-TRITON_KERNELS = {
+TRITON_KERNELS = tree_kernels.KERNELS | {
     each.__name__: each for each in (add_norm, rotate, silu_mul, norm, gate_mul, quantize_rows)
 }
 
