@@ -4,10 +4,6 @@
 #   --build-arg EXTRAS=quantized,train
 # To build on the official Ray image, for pods that need its tools, add:
 #   --build-arg BASE=rayproject/ray:2.61.0-py312
-# To add FlashAttention 3 (Hopper) or 4 (Hopper, Blackwell), add:
-#   --build-arg FLASH_ATTENTION=3
-# Version 4 needs torch 2.14.1 or later, and upgrades it. To install torch only once, also add:
-#   --build-arg TORCH_SPEC=torch==2.14.1
 # torch includes its CUDA libraries. The host needs only NVIDIA's driver and container toolkit.
 ARG BASE=python:3.12-slim
 FROM ${BASE}
@@ -38,13 +34,6 @@ RUN sed --in-place '/^antlr4-python3-runtime==/d' ops/constraints.txt \
  && python -m pip install --no-cache-dir --constraint ops/constraints.txt "${TORCH_SPEC}" ".[rewards${EXTRAS:+,$EXTRAS}]" \
  && { id -u 1000 >/dev/null 2>&1 || useradd --create-home --uid 1000 ray; } \
  && install --directory --owner 1000 /models
-ARG FLASH_ATTENTION=2
-RUN case "${FLASH_ATTENTION}" in \
-      2) ;; \
-      3) python -m pip install --no-cache-dir flash-attn-3 --index-url https://download.pytorch.org/whl/cu130 ;; \
-      4) python -m pip install --no-cache-dir --constraint ops/constraints.txt 'flash-attn-4[cu13]==4.0.0b43' 'torch>=2.14.1' ;; \
-      *) echo "FLASH_ATTENTION must be 2, 3 or 4" >&2; exit 1 ;; \
-    esac
 COPY README.md serve_config.yaml ./
 COPY cluster cluster
 RUN python -m pip install --no-cache-dir --no-deps --force-reinstall .

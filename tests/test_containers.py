@@ -6,7 +6,7 @@ Two further checks ran once, outside these tests:
   the other required packages. A function, the `math` rule and a judge (a scripted server) score
   with `tiny`, as user 1000 without capabilities and under buildah's seccomp profile. Ray's head
   starts there with a Redis that runs as user 999. This does not show that the default base, Ray's
-  image, CUDA torch, FlashAttention or the Redis image work.
+  image, CUDA torch or the Redis image work.
 - kube-apiserver 1.34 validated the manifests with the CRDs of KubeRay 1.5.1 and 1.7.0. A namespace
   that enforces `restricted` admits every pod, and rejects it without its security settings. This
   does not show that a pod starts; ops/docs/tested.md says what has run under KubeRay.

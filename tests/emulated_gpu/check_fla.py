@@ -1,6 +1,6 @@
 """fla is selected, and compiles for the engine's calls without tuning. Its kernels do not run.
 
-`bash ops/emulated-gpu --flash` installs it and runs this file.
+`bash ops/emulated-gpu --fla` installs it and runs this file.
 """
 
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""fla's kernels in Triton's interpreter. `bash ops/emulated-gpu --flash` installs and runs this.
+"""fla's kernels in Triton's interpreter. `bash ops/emulated-gpu --fla` installs and runs this.
 
 The interpreter truncates when it converts to bfloat16, so the inputs are float16.
 """
