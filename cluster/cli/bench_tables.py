@@ -101,9 +101,14 @@ def _render_family(result: Result) -> View:
     for name, about in result["candidates"].items():
         yield f"{name}: {about}"
     for name, row in result["workloads"].items():
-        rates = ((label, f"{rate:,.0f}") for label, rate in row["tokens_per_s"].items())
+        rates = (
+            (label, f"{rate:,.0f}", f"{1000 * row['tokens'] / rate:,.1f}")
+            for label, rate in row["tokens_per_s"].items()
+        )
         title = f"{name}: {row['sequences']} sequences"
-        yield table(title, ["candidate"], [f"tokens per {result['clock']}"], rates)
+        yield table(title, ["candidate"], [f"tokens per {result['clock']}", "ms per call"], rates)
+        if row["busy_share"] is not None:
+            yield f"The engine keeps the GPU busy {row['busy_share']:.0%} of the time."
         for each in row["comparisons"]:
             rounds = ", ".join(f"{ratio:.2f}" for ratio in each["ratios"])
             line = "Throughput ratio, {subject} / {baseline}: {ratio:.2f}".format_map(each)

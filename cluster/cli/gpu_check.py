@@ -40,7 +40,7 @@ NO_GPU_STATUS = 3
 @click.option(
     "--full",
     is_flag=True,
-    help="Also check every numerics mode, unfused layers, CUDA graphs and FP8, list the "
+    help="Also check every numerics mode, unfused layers, no CUDA graphs and FP8, list the "
     "batch-invariant matmul sizes, and compare the speed with plain Transformers.",
 )
 @click.option(
@@ -58,7 +58,7 @@ NO_GPU_STATUS = 3
 @click.option(
     "--minutes",
     type=click.FloatRange(0, 600),
-    default=15.0,
+    default=30.0,
     show_default=True,
     help="Time limit in minutes. Steps that have not finished by then are reported as timed out.",
 )
@@ -73,8 +73,9 @@ def gpu_check(out: Path, vllm: str | None, **options: Any) -> None:
     """Test the engine on this machine's GPU and write a report.
 
     Compares the rewards with plain Transformers, checks that batching, prefix sharing and cache
-    hits change no reward, and measures memory and speed, also against vLLM if it is available. The
-    report names the execution plan and every fallback to a slower path. Ray is not started.
+    hits change no reward, and measures memory. It times six RL steps and one chat, in turns with
+    vLLM if that is available. The report names the execution plan and every fallback to a slower
+    path. Ray is not started.
 
     Exit status: 0 all checks passed; 1 a check failed; 2 invalid usage; 3 no GPU was found.
     """

@@ -8,6 +8,7 @@ import sys
 import warnings
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from statistics import median
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -40,9 +41,10 @@ def check_figures(report):
     elif report["bench"] == "family":
         for row in report["workloads"].values():
             [pair] = row["comparisons"]
-            [rate] = row["rounds"][pair["subject"]]
-            [baseline] = row["rounds"][pair["baseline"]]
-            assert pair["ratio"] == pytest.approx(rate / baseline)
+            rates = zip(
+                row["rounds"][pair["subject"]], row["rounds"][pair["baseline"]], strict=True
+            )
+            assert pair["ratio"] == pytest.approx(median(ours / theirs for ours, theirs in rates))
     elif report["bench"] == "images":
         [ours], [baseline] = report["rounds"].values()
         assert report["ratio"] == pytest.approx(ours / baseline)
@@ -101,7 +103,9 @@ def bench(tmp_path, monkeypatch):
         (f"engine --model=tiny --texts={__file__}", 2, "HH-RLHF transcripts"),
         (f"{SHAPE_ARGUMENTS} --shape=qwen3-0.6b --lora=4", 0, "adapter / engine"),
         ("engine --shape=gemma3-1b --layers=27", 2, "gemma3-1b has 26 layers"),
-        ("engine --shape=gemma3-1b --workload=streaming", 2, "only the workloads grouped and"),
+        ("engine --shape=gemma3-1b --workload=streaming", 2, "only the workloads grouped,"),
+        ("engine --workload=turns", 2, "turns requires --shape"),
+        (f"{SHAPE_ARGUMENTS} --shape=qwen3-0.6b --workload=one-chat", 0, "ms per call"),
         ("engine --shape=gemma3-1b --model=tiny", 2, "--shape cannot be combined"),
         ("engine --lora=16", 2, "require --shape"),
         (f"{ENGINE_ARGUMENTS} --only=nobody", 2, "'nobody'"),

@@ -12,8 +12,10 @@ import torch
 from click.testing import CliRunner
 from support.scoring import load_engine
 
+from cluster import EngineConfig
 from cluster.cli import main
-from cluster.lab.gpu_check import measurements, report, run
+from cluster.lab.bench.rl_steps import STEPS
+from cluster.lab.gpu_check import measurements, report, run, speed
 
 OPS = Path(__file__).resolve().parents[2] / "ops"
 
@@ -39,13 +41,13 @@ def test_gpu_check_reports_each_failed_step_and_continues(tmp_path, monkeypatch)
     monkeypatch.setattr(report, "_run_in_subprocess", failing)
     status, table = run_on_cpu(tmp_path, "--full")
     assert status == 1
-    assert table.count("| RuntimeError: CUDA error |") == 11
+    assert table.count("| RuntimeError: CUDA error |") == 10
 
 
 def test_gpu_check_lists_the_steps_that_exceed_the_time_limit(tmp_path):
     status, table = run_on_cpu(tmp_path, "--full", "--minutes=0.0001")
     assert status == 1
-    assert table.count("| TimeoutError: the time limit was reached") == 11
+    assert table.count("| TimeoutError: the time limit was reached") == 10
 
 
 @pytest.mark.slow
@@ -63,7 +65,7 @@ def test_gpu_check_finds_batch_invariant_sizes_with_and_without_biases():
 
 
 def test_gpu_check_names_existing_test_files():
-    assert all((run.ROOT / path).is_file() for path in run.TESTS)
+    assert all((run.ROOT / path).exists() for path in run.TESTS)
 
 
 @pytest.mark.thorough
@@ -73,7 +75,15 @@ def test_gpu_check_reports_a_vllm_that_does_not_start(tmp_path, monkeypatch, sma
     status, table = run_on_cpu(tmp_path, f"--model={smallest_checkpoint}", "--vllm=/no/python")
     assert f"| {smallest_checkpoint} | invariant | yes, within " in table
     assert status == 1
-    assert table.count("| vLLM | ConfigError: --vllm must be the path") == 1
+    assert table.count("| RL steps | ConfigError: --vllm must be the path") == 1
+
+
+@pytest.mark.thorough
+def test_gpu_check_times_six_steps_and_one_chat():
+    *rows, _, note = speed.measure_steps(EngineConfig(model="tiny", device="cpu"), None)
+    assert [row.split(" | ")[0] for row in rows] == [f"| {name}" for name in STEPS]
+    assert len(rows) == 7
+    assert note.startswith("vLLM was not compared")
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")

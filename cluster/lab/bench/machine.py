@@ -38,6 +38,16 @@ def matmul_peak(device: torch.device, dtype: torch.dtype, seconds: float = 1.0) 
     return 2.0 * rows * width * width / best
 
 
+def measure_gpu_s(run: Callable[[], object]) -> float:
+    """Return the seconds that the GPU spends in the kernels and copies of `run`."""
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CUDA]) as profiler:
+        run()
+        torch.cuda.synchronize()
+    events: Any = profiler.events()
+    on_gpu = (each for each in events if each.device_type == torch.profiler.DeviceType.CUDA)
+    return float(sum(each.device_time_total for each in on_gpu)) / 1e6
+
+
 def reset_peak_memory(device: torch.device) -> None:
     """Reset the peak memory counter: torch's on CUDA, or the Linux kernel's on a CPU."""
     if device.type == "cuda":

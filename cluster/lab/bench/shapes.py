@@ -84,8 +84,11 @@ def build_config(shape: str, n_layers: int | None) -> Any:
     )
 
 
-def save_model(config: Any, folder: Path) -> Any:
-    """Save a bfloat16 reward model with the built-in model's tokenizer, and return its module."""
+def save_model(config: Any, folder: Path, device: Any = "cpu") -> Any:
+    """Save a bfloat16 reward model with the built-in model's tokenizer, and return its module.
+
+    The weights are drawn on `device`, and returned on the CPU.
+    """
     import torch
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
@@ -94,9 +97,9 @@ def save_model(config: Any, folder: Path) -> Any:
 
     register_classifier(config)
     loader: Any = AutoModelForSequenceClassification
-    with torch.random.fork_rng([]):
+    with torch.random.fork_rng([]), torch.device(device):
         torch.manual_seed(0)
-        module = loader.from_config(config, dtype=torch.bfloat16)
+        module = loader.from_config(config, dtype=torch.bfloat16).cpu()
     # Most recurrent heads would forget at once, and the scan would compute with denormal numbers.
     for name, weight in module.state_dict().items():
         if name.endswith("A_log"):

@@ -23,6 +23,7 @@ class VllmProcess:
 
     Attributes:
         cpu_s: The CPU seconds that the subprocess had used at its last response.
+        scoring_s: The seconds that it has spent in vLLM's calls, without reading and writing JSON.
     """
 
     def __init__(self, process: subprocess.Popen[str], log: IO[str], python: str) -> None:
@@ -30,6 +31,7 @@ class VllmProcess:
         self._log = log
         self._python = python
         self.cpu_s = 0.0
+        self.scoring_s = 0.0
         self.version: str = self._receive()["version"]
 
     def score(self, encodings: Sequence[Encoding]) -> list[float]:
@@ -45,6 +47,7 @@ class VllmProcess:
             print(json.dumps(request), file=self._process.stdin, flush=True)
         response = self._receive()
         self.cpu_s = response["cpu_s"]
+        self.scoring_s += response["seconds"]
         return response
 
     def _receive(self) -> Any:

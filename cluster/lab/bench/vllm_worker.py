@@ -2,8 +2,9 @@
 
 `vllm_process.py` runs this file as a script, so it imports nothing from this project. Each line on
 stdin is JSON: a list of id lists, or "reset" to clear the prefix cache. The first line on stdout is
-{"version": ...}, and each request then gets one line, {"rewards": [...], "cpu_s": ...}, with
-the CPU seconds that this process has used so far.
+{"version": ...}, and each request then gets one line, {"rewards": [...], "cpu_s": ...,
+"seconds": ...}, with the CPU seconds that this process has used so far, and the time of
+vLLM's call.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def main(checkpoint: str, options: dict[str, Any]) -> None:
     os.environ.setdefault("VLLM_CPU_KVCACHE_SPACE", "2")
     os.environ.setdefault("VLLM_NO_USAGE_STATS", "1")
     os.environ.setdefault("VLLM_HOST_IP", "127.0.0.1")
-    os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
+    os.environ.setdefault("VLLM_ENABLE_V1_MULTIPROCESSING", "0")
     import torch
     import vllm  # type: ignore[import-not-found, unused-ignore]
     from vllm.pooling_params import (  # type: ignore[import-not-found, unused-ignore]
@@ -43,13 +44,17 @@ def main(checkpoint: str, options: dict[str, Any]) -> None:
     print(json.dumps({"version": version}), file=responses)
     for request in map(json.loads, sys.stdin):
         outputs = []
+        seconds = 0.0
         if request == "reset":
             llm.reset_prefix_cache()
         else:
             prompts = [vllm.TokensPrompt(prompt_token_ids=ids) for ids in request]
+            started = time.perf_counter()
             outputs = llm.classify(prompts, pooling_params=params, use_tqdm=False)
+            seconds = time.perf_counter() - started
         rewards = [float(output.outputs.probs[0]) for output in outputs]
-        print(json.dumps({"rewards": rewards, "cpu_s": time.process_time()}), file=responses)
+        response = {"rewards": rewards, "cpu_s": time.process_time(), "seconds": seconds}
+        print(json.dumps(response), file=responses)
 
 
 def _register_qwen35_without_torchvision(registry: Any) -> None:

@@ -93,7 +93,7 @@ class Report:
 
     def _add_engine_row(self, name: str, config: EngineConfig) -> None:
         settings: list[str | None] = [config.numerics, config.quantization]
-        settings.append("CUDA graphs" if config.cuda_graph_rows else None)
+        settings.append("no CUDA graphs" if config.cuda_graph_rows == 0 else None)
         settings.append("layers: model" if config.layers == "model" else None)
         cells = f"{name} | {', '.join(filter(None, settings))}"
         if figures := self.run_step(cells, measure, config):

@@ -19,14 +19,20 @@ from cluster.config import EngineConfig, split_revision
 from cluster.errors import ConfigError
 from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.models import save
-from cluster.lab.gpu_check import shared_gpu, vllm_comparison
+from cluster.lab.gpu_check import shared_gpu, speed
 from cluster.lab.gpu_check.measurements import check_matmul_sizes, compare_with_transformers
 from cluster.lab.gpu_check.report import Report
 from cluster.types import Numerics
 
 ROOT = Path(__file__).resolve().parents[3]
-TESTS = ("tests/engine/test_gpu.py", "tests/engine/test_kernels.py")
-GRAPH_ROWS = 512
+TESTS = (
+    "tests/engine/test_gpu.py",
+    "tests/engine/test_kernels.py",
+    "tests/engine/test_tree_attention.py",
+    "tests/emulated_gpu",
+)
+CPU_TESTS = ("interpreter", "emulated-", "compiles", "hopper", "native", "avx")
+"""Parts of the names of the tests in those files that use no GPU."""
 GPU_MEMORY_UTILIZATION = 0.92
 """The value in the shipped serve config."""
 SPEED_COLUMNS = (
@@ -67,7 +73,7 @@ def run_checks(options: Options) -> tuple[str, bool]:
     device = options.device
     report = Report(time.monotonic() + 60 * options.minutes)
     summary, report.passed = (
-        _run_tests(20 * options.minutes) if options.tests else ("not run", True)
+        _run_tests(30 * options.minutes) if options.tests else ("not run", True)
     )
     with tempfile.TemporaryDirectory() as folder:
         models = _prepare_models(report, options, folder)
@@ -76,7 +82,9 @@ def run_checks(options: Options) -> tuple[str, bool]:
         )
         if device == "cuda":
             _check_shared_gpu(report, *next(iter(models.items())))
-        _compare_with_vllm(report, options.vllm, next(iter(models.values())))
+        report.start_table(speed.COLUMNS)
+        first = next(iter(models.values()))
+        report.lines += report.run_step("RL steps", speed.measure_steps, first, options.vllm) or []
     if options.full and not options.chosen:
         report.start_table(MATMUL_SIZE_COLUMNS)
         report.lines += report.run_step("matmul sizes", check_matmul_sizes, device) or []
@@ -112,8 +120,8 @@ def _list_configs(base: EngineConfig, options: Options) -> Iterator[EngineConfig
     for numerics in options.chosen or get_args(Numerics):
         config = replace(base, numerics=numerics)
         yield config
-        if numerics != "reference":
-            yield replace(config, cuda_graph_rows=GRAPH_ROWS)
+        if numerics == "invariant" and options.device == "cuda":
+            yield replace(config, cuda_graph_rows=0)
         if numerics == "invariant":
             yield replace(config, layers="model")
         if numerics == "invariant" and has_fp8:
@@ -129,21 +137,12 @@ def _check_shared_gpu(report: Report, name: str, config: EngineConfig) -> None:
         report.passed &= passed
 
 
-def _compare_with_vllm(report: Report, python: str | None, config: EngineConfig) -> None:
-    if python is None:
-        report.lines += ["", "vLLM was not compared: it is not installed, and --vllm is not set."]
-        return
-    report.start_table(vllm_comparison.COLUMNS)
-    ours = report.run_step("engine", vllm_comparison.run_engine, config)
-    if ours and (theirs := report.run_step("vLLM", vllm_comparison.run_vllm, python, config, ours)):
-        report.lines += vllm_comparison.format_rows(ours, theirs)
-
-
 def _run_tests(seconds: float) -> tuple[str, bool]:
     """Run the CUDA tests, and return their summary line and whether they passed."""
-    if not all((ROOT / path).is_file() for path in TESTS):
+    if not all((ROOT / path).exists() for path in TESTS):
         raise ConfigError("--tests needs a clone of the repository, which has the tests; omit it")
-    command = [sys.executable, "-m", "pytest", "-q", "--color=no", *TESTS]
+    selection = f"not ({' or '.join(CPU_TESTS)})"
+    command = [sys.executable, "-m", "pytest", "-q", "--color=no", "-k", selection, *TESTS]
     env = os.environ | {"TEST_GPU": "1"}
     try:
         done = subprocess.run(
