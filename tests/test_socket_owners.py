@@ -1,5 +1,6 @@
 """The kernel's word on who listens at an address, and on who has connected to one."""
 
+import functools
 import os
 import socket
 import struct
@@ -7,6 +8,7 @@ import struct
 import pytest
 from support.other_user import OTHER_USER, make_foreign_socket
 
+from cluster import socket_owners
 from cluster.socket_owners import find_caller, find_listener_owners
 
 ME = os.geteuid()
@@ -15,6 +17,18 @@ FAMILIES = {
     "::1": socket.AF_INET6,
     "::ffff:127.0.0.1": socket.AF_INET6,
 }
+
+
+@pytest.fixture(autouse=True, params=["sock_diag", "no sock_diag", "no tcp_diag"])
+def kernel(request, monkeypatch):
+    """Make this kernel lack the protocol, as gVisor does, or only the module that knows TCP."""
+    unknown = 31
+    if request.param == "no sock_diag":
+        monkeypatch.setattr(socket_owners, "NETLINK_SOCK_DIAG", unknown)
+    if request.param == "no tcp_diag":
+        monkeypatch.setattr(socket, "IPPROTO_TCP", unknown)
+    probe = functools.cache(socket_owners._has_sock_diag.__wrapped__)
+    monkeypatch.setattr(socket_owners, "_has_sock_diag", probe)
 
 
 def listen(host):
@@ -100,3 +114,17 @@ def test_a_listener_on_the_port_of_a_caller_that_has_left_is_not_that_caller():
         client.close()
         with accepted, socket.create_server(ends[0]):
             assert find_caller(*ends) is None
+
+
+def test_a_connection_that_was_reset_has_no_caller():
+    with (
+        listen("127.0.0.1") as listener,
+        socket.create_connection(listener.getsockname()) as client,
+    ):
+        accepted, ends = accept_endpoints(listener)
+        accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        accepted.close()
+        with pytest.raises(ConnectionResetError):
+            client.recv(1)
+
+        assert find_caller(*ends) is None

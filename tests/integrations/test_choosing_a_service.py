@@ -12,7 +12,7 @@ from starlette.responses import JSONResponse
 from support.http_server import listening
 from support.other_user import make_foreign_socket
 
-from cluster import AsyncHttpClient, HttpClient, rewards_of
+from cluster import AsyncHttpClient, HttpClient, rewards_of, socket_owners
 from cluster.client import command_search, local_search
 from cluster.config import HttpConfig
 from cluster.errors import ConfigError, NotReady
@@ -191,9 +191,10 @@ def test_a_named_url_is_used_whoever_owns_it(open_caller, url, expected, monkeyp
     assert rewards_of(open_caller()(CHAT)) == expected
 
 
-def test_a_system_that_reports_no_owners_needs_a_url(url, monkeypatch):
+def test_a_system_that_reports_no_owners_needs_a_url(url, monkeypatch, tmp_path):
     monkeypatch.setattr(local_search, "DEFAULT_URL", url)
-    monkeypatch.delattr(socket, "AF_NETLINK")
+    monkeypatch.setattr(socket_owners, "_has_sock_diag", lambda: False)
+    monkeypatch.setattr(socket_owners, "TABLES", tmp_path)
     with pytest.raises(ConfigError, match=r"cannot tell who listens.*REWARD_CLUSTER_URL"):
         HttpClient().score(CHAT)
 
