@@ -37,6 +37,25 @@ NO_CHOICES = [
     "B: 12, C: 13", "B. kidney / C. liver", "B, though it might be D", "either B or D",
 ]  # fmt: skip
 
+RETRACTIONS = [
+    " is wrong.", " is not correct.", " isn't the answer.", " cannot be right.",
+    " would be incorrect here.", " is wrong because it pumps.", ", which is wrong.",
+    ", but that is not right.", ". No, D.", ". No, it's (D).", ". No wait, D. The liver.",
+    ", no, D.", "... sorry, I mean D", ". Actually D.", ". Correction: option D",
+    ". It pumps blood. It has two flaps. On second thought, D is correct.", ". Or rather, D.",
+    ". Hmm, make that D.", ". I change my answer to D.", ". But D is the right answer.", ". No.",
+    ". No, that's not right.", ". This is incorrect, since it pumps.", ". Wrong!",
+    ". It pumps. Scratch that.", ". It pumps. I take that back.", ". It pumps. But C is wrong.",
+    ". No, not C.", ". C is wrong.", ".\n\nNo, D.",
+]  # fmt: skip
+EXPLANATIONS = [
+    ". D is wrong.", ", and D is wrong.", " because the liver is wrong.", ", the rest is wrong.",
+    ". Could it be D? No, D is too small.", ". Is it the liver? No.", ". No other option pumps.",
+    ". Actually, A, B and D are too small.", ". Wait, let me check. Yes, C.", ". Actually, C.",
+    ". A is correct about the size, but not about the place.", ". No, I am sure.",
+    ". Some say D. That is wrong.", ". It is wrong to call it a muscle.", ". No doubt.",
+]  # fmt: skip
+
 
 def grade(text, reference):
     return make_rule(RuleConfig(math=MathRule()))(Response([], text, {"answer": reference}))
@@ -146,6 +165,34 @@ def test_a_reference_may_format_its_letter(reference):
 )
 def test_an_explanation_may_follow_the_choice(text, reward):
     assert grade(text, "B") == reward
+
+
+@pytest.mark.parametrize("place", ["@", "Answer: @", "<answer>@</answer>", "\\boxed{\\text{@}}"])
+@pytest.mark.parametrize("label", ["C.", "(C)"])
+def test_an_option_that_is_taken_back_is_not_chosen(place, label):
+    def is_chosen(ending):
+        return grade(place.replace("@", f"{label} Left heart valve{ending}"), "C")
+
+    assert [ending for ending in RETRACTIONS if is_chosen(ending)] == []
+    assert [ending for ending in EXPLANATIONS if not is_chosen(ending)] == []
+
+
+@pytest.mark.parametrize(
+    ("text", "reward"),
+    [
+        ("\\boxed{C}. No, D.", 0),
+        ("\\boxed{C} Scratch that.", 0),
+        ("C, I mean D", 0),
+        ("D. The liver. No, D.\nAnswer: C", 1),
+        ("C. No.", 1),
+        ("C. Wrong, Not wrong", 1),
+        ("C. The second statement is incorrect.", 1),
+        ("C. The sign is right and the size is wrong.", 1),
+        ("Answer: C. C is incorrect, as the question asks. A is correct.", 1),
+    ],
+)
+def test_a_retraction_follows_the_choice_and_is_not_its_text(text, reward):
+    assert grade(text, "C") == reward
 
 
 @pytest.mark.parametrize(("reference", "letter"), [("K", "K"), ("b", "B"), ("AB", "AB")])

@@ -15,6 +15,7 @@ from cluster.rewards.math.denials import GUESS, LEAD_CHARS, denies, denies_answe
 from cluster.rewards.math.markers import BOX_END, BOX_START, extract_marked_result, find_boxes
 from cluster.rewards.math.notation import normalize_text
 from cluster.rewards.math.results import find_reference, find_stated_value
+from cluster.rewards.math.retractions import calls_wrong, takes_back
 
 CHOICE_CHARS = 500
 """How much of the text after a marker is read."""
@@ -257,6 +258,8 @@ def _stands(label: re.Match[str]) -> bool:
         return False
     text, *later = _SENTENCE_END.split(rest, maxsplit=2)
     if _DOUBT.search(rest[: len(text) + 1]) or _RETRACTION.search("\n".join([text, *later[:1]])):
+        return False
+    if calls_wrong(text) or takes_back(letter, rest, len(text)):
         return False
     if label[0].endswith(":") and re.search(r"[,;] [A-J]: ", text):
         return False
