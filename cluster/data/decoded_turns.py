@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from itertools import pairwise
 
-from cluster.data.media import has_marker
+from cluster.data.mentions import has_marker
 from cluster.data.text.generation import THINK, strip_empty_reasoning
 from cluster.types import Message
 

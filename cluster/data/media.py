@@ -36,9 +36,6 @@ WRAPPED_PLACEHOLDER = re.compile(
     rf"(?:<\|vision_start\|>)?(?:{PLACEHOLDER.pattern})+(?:<\|vision_end\|>)?"
 )
 
-_QUOTES = ("``", '""', "''")
-_NAMED_AS_MARKUP = re.compile(r" (?:tag|element|token)s?\b")
-_CLOSINGS = {f"<{name}>": f"</{name}>" for name in ("image", "video", "audio")}
 _TEXT_KEYS = ("text", "value", "refusal")
 _REMOVED_KEYS = frozenset((*MEDIA_KEYS, PLACES_KEY))
 _FIELD_KEYS = {key: key for key in MEDIA_KEYS} | {"image": "images", "video": "videos"}
@@ -56,21 +53,6 @@ class ExpandedPair(JoinedPair):
     """A pair whose prompt has media, as the expansion of a tag in the trainer's query showed."""
 
     __slots__ = ()
-
-
-def has_marker(text: str, pattern: re.Pattern[str] = PLACEHOLDER) -> bool:
-    """Return whether `text` has a match of `pattern` that stands for media."""
-    return not all(map(_is_mention, pattern.finditer(text)))
-
-
-def _is_mention(match: re.Match[str]) -> bool:
-    """Return whether a match is quoted, is called a tag, or is closed as in HTML."""
-    text = match.string
-    start, end = match.span()
-    is_quoted = text[start - 1 : start] + text[end : end + 1] in _QUOTES
-    is_named = _NAMED_AS_MARKUP.match(text, end) is not None
-    is_closed = match[0] in _CLOSINGS and text.find(_CLOSINGS[match[0]], end) >= 0
-    return is_quoted or is_named or is_closed
 
 
 def lift_media(message: Mapping[str, Any], text_key: str = "content") -> Mapping[str, Any]:

@@ -11,13 +11,13 @@ from cluster.config import EngineConfig
 from cluster.data.conversation import as_list
 from cluster.data.images import ImageEncoder
 from cluster.data.media import contains_media, find_media, list_images, map_media
-from cluster.data.placeholders import NO_PIXELS, has_lost_media
+from cluster.data.placeholders import find_lost_media
 from cluster.data.results import catch_invalid, require_reward, valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.data.turns import EncodedTurns, encode_samples
 from cluster.engine.batch_scorer import FORWARDS_PER_STEP
 from cluster.engine.engine import Engine
-from cluster.errors import IncompleteInput, RewardError
+from cluster.errors import RewardError
 from cluster.types import Conversation, Encoding, ModelInfo, Score
 
 _Encoded = Encoding | EncodedTurns | RewardError
@@ -94,8 +94,8 @@ class OfflineScorer:
 
         def load(item: Any) -> Any:
             sample = Sample.of(item)
-            if has_lost_media(sample, sees_images):
-                raise IncompleteInput(NO_PIXELS)
+            if error := find_lost_media(sample, sees_images):
+                raise error
             if not (sees_images and contains_media(sample)):
                 return item
             uris = iter(encoder.encode(list_images(each for _, each in find_media(sample))))

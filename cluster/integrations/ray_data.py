@@ -108,6 +108,7 @@ def _get_reward_or_null(result: Score | RewardError) -> float | None:
     if isinstance(result, Score):
         return result.reward
     affects_all_rows = isinstance(result, IncompleteInput | UnknownAdapter)
+    affects_all_rows &= not result.sample_fault
     if affects_all_rows or not isinstance(result, InvalidInput | NotFinite | ScoringFailed):
         raise result
     return None

@@ -21,11 +21,11 @@ from cluster.data.media import (
     without_places,
 )
 from cluster.data.pad_runs import shorten_messages
-from cluster.data.placeholders import NO_PIXELS, announces_image, has_placeholder
+from cluster.data.placeholders import find_placeholder_error
 from cluster.data.response import Response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
-from cluster.errors import IncompleteInput, InvalidInput, RewardError, restate
+from cluster.errors import IncompleteInput, InvalidInput, RewardError
 from cluster.types import Message
 
 if TYPE_CHECKING:
@@ -34,15 +34,16 @@ if TYPE_CHECKING:
 _IGNORE = "to score the text alone, set `media: ignore` for that entry of `rewards`"
 
 
-def find_media_error(plan: RewardPlan, names: Set[str], sample: Sample) -> RewardError | None:
-    """Return why one of the rewards `names` cannot score an admitted sample, or None."""
+def find_media_errors(plan: RewardPlan, names: Set[str], sample: Sample) -> dict[str, RewardError]:
+    """Return why some of the rewards `names` cannot score an admitted sample, by name."""
     if sample.media is None and not plan.image_judges and is_plain_text(sample, PLACEHOLDER):
-        return None
+        return {}
+    errors: dict[str, RewardError] = {}
     messages = [message for _, message in find_media(sample)]
     for name in names:
         if error := catch_invalid(_check, plan, name, sample, messages, sample.media or {}):
-            return restate(error, f"reward {name!r}: {error.message}")
-    return None
+            errors[name] = error
+    return errors
 
 
 def apply_media_setting(
@@ -59,7 +60,7 @@ def apply_media_setting(
         shown = response.with_context([*map(_unwrap_images, response.context)])
         return catch_invalid(_check, plan, name, sample, messages, None) or shown
     if not has_media(messages):
-        return response
+        return (find_placeholder_error(sample) if name in plan.blind_names else None) or response
     text = response.with_context([*map(without_media, response.context)])
     return catch_invalid(_check, plan, name, sample, messages, None) or text
 
@@ -89,8 +90,8 @@ def _check(
             f"`media: refuse`; {_IGNORE}, or `media: send` to show it images"
             + ("" if is_external else ", which needs `engine.images`")
         )
-    if name in plan.blind_names and has_placeholder(sample):
-        raise IncompleteInput(NO_PIXELS)
+    if name in plan.blind_names and (error := find_placeholder_error(sample)):
+        raise error
     if name not in plan.image_judges:
         return
     if any("videos" in message or "audio" in message for message in messages):
@@ -106,8 +107,7 @@ def _check(
             f"the {kind} needs the pixels of each image, and the service opens no path or URL; "
             "send base64 data URIs, also in a future, or use a hook or client, which encodes them"
         )
-    announces_media = announces_image if name in plan.image_models else has_placeholder
-    if not images and announces_media(sample):
-        raise IncompleteInput(NO_PIXELS)
+    if not images and (error := find_placeholder_error(sample, name in plan.image_models)):
+        raise error
     if uris is None and messages and is_assistant(messages[-1]) and has_media(messages[-1:]):
         raise InvalidInput(f"the response has an image, which a judge is not shown; {_IGNORE}")

@@ -24,7 +24,7 @@ from cluster.data.text.query import split_query
 from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.errors import InvalidInput, TooLong
 from cluster.rewards.components import Components, Question
-from cluster.rewards.media import apply_media_setting, find_media_error
+from cluster.rewards.media import apply_media_setting, find_media_errors
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.validation import find_reward_problems
 from cluster.types import ChatWithTools
@@ -244,7 +244,7 @@ def test_an_expansion_shows_that_a_query_has_media(tag, seen, has_media, is_temp
 def find_error(chat, media):
     rewards = {"j": {"judge": {"url": "http://127.0.0.1"}, "media": media}}
     plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
-    return find_media_error(plan, {"j"}, Admission().admit(chat))
+    return find_media_errors(plan, {"j"}, Admission().admit(chat)).get("j")
 
 
 def in_every_form(question, reply):
@@ -285,6 +285,50 @@ def test_a_placeholder_that_opens_a_plain_prompt_is_no_chat_template(start):
 )
 def test_a_bare_tag_and_what_the_policy_can_write_are_text(chat):
     assert find_error(chat, "refuse") is None
+
+
+QWEN_IMAGE = "<|vision_start|><|image_pad|><|vision_end|>"
+
+
+@pytest.mark.parametrize(
+    ("question", "verdict"),
+    [
+        (f"What does `{QWEN_IMAGE}` mean?", "text"),
+        (f'What does "{QWEN_IMAGE}" mean?', "text"),
+        (f"Is the {QWEN_IMAGE} placeholder needed?", "text"),
+        ("Why does ``f(`x`, <|image_1|>)`` fail?", "text"),
+        ('Fix it:\n```python\nprompt = """\n<|image_1|>\n"""\n```', "text"),
+        (f"I get:\n~~~\n{'<|image_pad|>' * 9}\n~~~\nWhy?", "text"),
+        ("What does <|image_pad|> mean?", "either"),
+        (f"What does {QWEN_IMAGE} mean?", "either"),
+        ("Explain this: <|image_pad|>", "either"),
+        ("Is this template right?\n<|user|>\n<|image_1|>\nHello<|end|>", "either"),
+        (f"{QWEN_IMAGE}What is it?", "image"),
+        (f"What is it?{QWEN_IMAGE}", "image"),
+        (f"Look:\n{QWEN_IMAGE}\nFind x.", "image"),
+        ("<|begin_of_image|><|image|><|end_of_image|>What is it?", "image"),
+        (f"Is {'<|image_pad|>' * 4} red?", "image"),
+        (f"```\na\n```\n{QWEN_IMAGE}\n```\nb\n```", "image"),
+        (f"It`s this:\n{QWEN_IMAGE}\nIsn`t it?", "image"),
+        (f"```\n{QWEN_IMAGE}", "image"),
+    ],
+)
+def test_only_an_evident_placeholder_gets_no_substitute(question, verdict):
+    verdicts = {None: "text", True: "either", False: "image"}
+    chats = in_every_form(question, "Use\n```")
+    prompt, reply = chats[1]
+    chats.append(split_query("<|im_end|>" * 8 + prompt + reply, prompt))
+
+    errors = [find_error(chat, "refuse") for chat in chats]
+
+    assert [verdicts[error and error.sample_fault] for error in errors] == [verdict] * len(chats)
+
+
+def test_a_judge_fails_the_sample_whose_placeholder_may_be_text():
+    chats = [("What does <|image_pad|> mean?", "Red."), ("What does it mean?", "Red.")]
+    (unsure, plain), requests = judge(chats, media="refuse")
+    assert component_error(unsure).sample_fault
+    assert (plain.value, len(requests)) == (7, 1)
 
 
 @pytest.mark.thorough

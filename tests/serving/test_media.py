@@ -293,6 +293,24 @@ def test_a_placeholder_costs_only_its_sample(client, options):
 
 
 @pytest.mark.usefixtures("hooks")
+def test_a_placeholder_that_may_be_text_gets_substitutes(client):
+    question = "What does <|image_pad|> mean?"
+    names = ["rule", "model", "text_model", "text"]
+    [result] = client.score([(question, "red")], rewards=names, fields=[{"answer": "red"}])
+    parts = result.components
+    assert (parts["model"].value, parts["model"].substitute) == (None, 0)
+    assert result.reward == pytest.approx(1 + parts["text_model"].value + 5)
+
+    [alone] = client.score([(question, "red")], rewards=[])
+    assert isinstance(alone, IncompleteInput)
+    assert alone.sample_fault
+
+    hook = trl.reward_func(fields=["use"], failed=FAILED)
+    uses = ["model", "blind", "seeing", "text"]
+    assert hook([question] * 4, ["red"] * 4, use=uses) == [0, FAILED, FAILED, 5]
+
+
+@pytest.mark.usefixtures("hooks")
 def test_verls_image_tag_follows_the_media_setting():
     def run(use):
         info = {"prompt": f"<image>{QUESTION}", "use": use, "answer": "red"}

@@ -6,7 +6,8 @@ import re
 import unicodedata
 from itertools import islice
 
-from cluster.data.media import PLACEHOLDER, ExpandedPair, has_marker
+from cluster.data.media import PLACEHOLDER, ExpandedPair
+from cluster.data.mentions import may_stand_for_media
 from cluster.data.text import frames
 from cluster.data.text.grammar import compile_alternatives
 from cluster.errors import InvalidInput
@@ -52,7 +53,8 @@ def _is_expanded(seen: str, prompt: str) -> bool:
     """Return whether `seen`, the query's copy of `prompt`, has the expansion of a placeholder."""
     if any(seen.count(tag) > prompt.count(tag) > 0 for tag in _MEDIA_TAGS):
         return True
-    if has_marker(seen):
+    has_more = len(PLACEHOLDER.findall(seen)) > len(PLACEHOLDER.findall(prompt))
+    if has_more and may_stand_for_media(seen):
         return True
     # A run at the start is padding.
     runs = (match for match in _MEDIA_TOKENS.finditer(seen) if match[1] and match.start())

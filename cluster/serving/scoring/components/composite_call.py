@@ -22,10 +22,11 @@ from cluster.errors import (
     NotApplicable,
     RevisionChanged,
     RewardError,
+    restate,
 )
 from cluster.rewards.components import Question
 from cluster.rewards.groups import make_lone_member_error
-from cluster.rewards.media import find_media_error
+from cluster.rewards.media import find_media_errors
 from cluster.rewards.plan import (
     RewardPlan,
     describe_source,
@@ -72,12 +73,14 @@ class _Partial:
         fetches: The tasks that fetch the components other than the base model's, each with the
             future that is set as soon as it has those of this sample.
         read_by: The converter that read the sample's text for rules and judges.
+        refused: The models that are not asked, because they might miss an image.
     """
 
     weights: Mapping[str, float]
     uses_model: bool = False
     input: Sample | None = None
     read_by: object = None
+    refused: frozenset[str] = frozenset()
     base: ScoreResult = NO_MODEL_SCORE
     components: dict[str, Component] = field(default_factory=dict)
     fetches: list[tuple[asyncio.Task[None], asyncio.Future[None]]] = field(default_factory=list)
@@ -131,6 +134,8 @@ class CompositeCall:
                 sample = self._samples.get(i) or self._add_sample(i, conversation)
                 model_input[i] = self._to_model_input(sample, conversation)
                 needed = select(tuple(sample.weights))
+                if sample.refused:
+                    needed -= sample.refused
                 if needed:
                     questions[i] = Question(conversation, self._get_fields(i), needed)
             # A merged call that does not use the model must not wait for its tokenizer.
@@ -158,7 +163,7 @@ class CompositeCall:
                 sample.base = NO_MODEL_SCORE
             else:
                 return
-            for name in sample.weights.keys() - self._plan.non_base_names:
+            for name in sample.weights.keys() - self._plan.non_base_names - sample.refused:
                 sample.components[name] = component
         for task, arrived in sample.fetches:
             await arrived
@@ -296,15 +301,28 @@ class CompositeCall:
             sample = _Partial({}, base=conversation)
         elif isinstance(weights, InvalidInput):
             sample = _Partial({}, base=weights)
-        elif error := find_media_error(self._plan, weights.keys(), conversation):
-            sample = _Partial({}, base=error)
         else:
-            uses_model = not self._plan.local_models.isdisjoint(weights)
-            sample = _Partial(weights, uses_model, conversation)
-            if conversation.per_turn and self._plan.primary_names.isdisjoint(weights):
-                sample = _Partial({}, base=InvalidInput(_NO_TURN_REWARDS))
+            sample = self._route(conversation, weights)
         self._samples[i] = sample
         return sample
+
+    def _route(self, conversation: Sample, weights: Mapping[str, float]) -> _Partial:
+        """Start a sample's results. A placeholder that may be text fails only some components."""
+        refused = {}
+        for name, error in find_media_errors(self._plan, weights.keys(), conversation).items():
+            if conversation.per_turn or not error.sample_fault:
+                return _Partial({}, base=restate(error, f"reward {name!r}: {error.message}"))
+            config = self._plan.rewards[name]
+            if not config.judge:  # A judge refuses it later, where a `when` sees the result.
+                refused[name] = make_failed_component(describe_source(config), error)
+        if conversation.per_turn and self._plan.primary_names.isdisjoint(weights):
+            return _Partial({}, base=InvalidInput(_NO_TURN_REWARDS))
+        if not refused:
+            return _Partial(weights, not self._plan.local_models.isdisjoint(weights), conversation)
+        uses_model = not self._plan.local_models.isdisjoint(weights.keys() - refused.keys())
+        return _Partial(
+            weights, uses_model, conversation, refused=frozenset(refused), components=refused
+        )
 
     def _to_model_input(self, sample: _Partial, conversation: Sample) -> Sample | RewardError:
         if not sample.uses_model:
