@@ -5,21 +5,22 @@ from __future__ import annotations
 import json
 import math
 import os
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from cluster.data.files.formats import ask_of
 from cluster.data.response import parse_response, split_reasoning
-from cluster.errors import InvalidInput
+from cluster.errors import InvalidInput, NotApplicable
 from cluster.serving.runs.recording import MAX_STEP_BYTES, RECORDING_ID, STEP_FILE
 
 MAX_FILES = 120
 MAX_CHARS = 3000
 MAX_ITEMS = 12
 MAX_DEPTH = 8
-SHOWN_REASONS = ("best", "worst", "failed")
 
 Row = dict[str, Any]
 
@@ -108,12 +109,34 @@ def _to_reward(value: Any) -> float | None:
 
 
 def pick_examples(rows: Sequence[Row]) -> list[Row]:
-    """Return a step's best, worst and first failed group, shortened. Files list those first."""
-    indices: set[int] = set()
-    for reason in SHOWN_REASONS:
-        matching = [i for i, row in enumerate(rows) if reason in row["kept"]]
-        indices.update(matching[:1])
-    return [_shorten_group(rows[i]) for i in sorted(indices)]
+    """Return the groups with a step's highest reward, its lowest and its first failure, shortened.
+
+    A file marks several groups as `best` or `worst`. Here, only these keep such a mark.
+    """
+    scored = [
+        (reward, i) for i, row in enumerate(rows) for reward in row["rewards"] if reward is not None
+    ]
+    failed = [i for i, row in enumerate(rows) if _list_failed(row)]
+    reasons: dict[int, list[str]] = defaultdict(list)
+    if scored:
+        reasons[max(scored, key=itemgetter(0))[1]].append("best")
+        reasons[min(scored, key=itemgetter(0))[1]].append("worst")
+    if failed:
+        reasons[failed[0]].append("failed")
+    return [_shorten_group(rows[i] | {"kept": reasons[i]}) for i in sorted(reasons)]
+
+
+def _list_failed(row: Row) -> list[int]:
+    """Return the indices of the responses whose reward, or a component of it, has failed."""
+    return [
+        i
+        for i, components in enumerate(row["reward_components"])
+        if row["rewards"][i] is None or any(map(_has_failed, components.values()))
+    ]
+
+
+def _has_failed(component: Row) -> bool:
+    return component["value"] is None and component.get("code") != NotApplicable.code
 
 
 def _shorten_group(row: Row) -> Row:
@@ -121,12 +144,7 @@ def _shorten_group(row: Row) -> Row:
     rewards = row["rewards"]
     scored = [i for i, reward in enumerate(rewards) if reward is not None]
     scored.sort(key=rewards.__getitem__)
-    failed = [
-        i
-        for i, components in enumerate(row["reward_components"])
-        if rewards[i] is None or any(one["value"] is None for one in components.values())
-    ]
-    kept = sorted({*scored[:1], *scored[-1:], *failed[:1]})
+    kept = sorted({*scored[:1], *scored[-1:], *_list_failed(row)[:1]})
     shared = ("run", "step", "burst", "kept", "prompt", "reward_truncated", "group_size")
     group = {key: row[key] for key in shared if key in row}
     for key in ("responses", "rewards", "response_lengths", "trainer_rewards", "reward_components"):
