@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from typing import NamedTuple
 
 from cluster.data.failures import component_error
 from cluster.errors import RewardError, TooLong
@@ -12,19 +13,30 @@ from cluster.types import Score
 MAX_SHARE = 0.1
 MIN_RESULTS = 8
 """A step has at least this many samples. Fewer are someone's trial of the service."""
+
+
+class _Advice(NamedTuple):
+    cause: str
+    lesson: str
+    remedy: str
+
+
 _ADVICE = {
-    "n_unfinished": (
-        "Most ended in their reasoning, so the run teaches brevity. If you do not want that, allow "
-        "longer responses (TRL: max_completion_length, verl: data.max_response_length, OpenRLHF: "
-        "--rollout.max_new_tokens), or set the chat template's enable_thinking to false."
+    "n_unfinished": _Advice(
+        "Most ended in their reasoning",
+        "brevity",
+        "allow longer responses (TRL: max_completion_length, verl: data.max_response_length, "
+        "OpenRLHF: --rollout.max_new_tokens), or set the chat template's enable_thinking to false",
     ),
-    "n_overlong": (
-        "Most were too long to rate, so the run teaches brevity. If you do not want that, set "
-        "engine.answer_only, raise engine.max_tokens, or use a model with a longer context."
+    "n_overlong": _Advice(
+        "Most were too long to rate",
+        "brevity",
+        "set engine.answer_only, raise engine.max_tokens, or use a model with a longer context",
     ),
-    "n_other": (
-        "The run teaches the policy to avoid those failures. If you do not want that, fix their "
-        "cause, which the trainer's log names."
+    "n_other": _Advice(
+        "Most failed for what they contain",
+        "the policy to avoid those failures",
+        "fix their cause, which the trainer's log names",
     ),
 }
 
@@ -74,10 +86,12 @@ def describe_substitutes(sums: Sums, place: str, expected: Sums | None = None) -
         n_replaced = sum(counts.get(cause, 0) for cause in _ADVICE)
         if n_results < MIN_RESULTS or n_replaced <= MAX_SHARE * max(n_results, n_expected):
             continue
-        outcome = f"got the substitute rewards.{name}.if_failed"
-        if name == TOTAL:
-            outcome = "could not be scored, so a hook gives them its substitute `failed`"
-        cause = max(_ADVICE, key=lambda each: counts.get(each, 0))
-        share = f"{n_replaced:,.0f} of {n_results:,.0f} samples"
-        return f"{share} in {place} {outcome}. {_ADVICE[cause]}"
+        advice = _ADVICE[max(_ADVICE, key=lambda each: counts.get(each, 0))]
+        outcome = f"got the substitute rewards.{name}.if_failed. {advice.cause}, so"
+        if name == TOTAL:  # Only the caller knows what it does with an error.
+            outcome = f"got no reward. {advice.cause}. If the trainer gives them a substitute,"
+        return (
+            f"{n_replaced:,.0f} of {n_results:,.0f} samples in {place} {outcome} the run teaches "
+            f"{advice.lesson}. If you do not want that, {advice.remedy}."
+        )
     return ""

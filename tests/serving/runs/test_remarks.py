@@ -121,7 +121,8 @@ async def test_the_warning_covers_a_hooks_substitute_and_fits_the_cause(monkeypa
     job = Watched(monkeypatch)
     await job.call([("Q", "A")] * 16, [error, score(1.0)] * 8, step=3)
     [text] = (await job.monitor.find_warnings()).values()
-    assert text.startswith("8 of 16 samples in step 3")
+    assert text.startswith("8 of 16 samples in step 3 got no reward.")
+    assert "If the trainer gives them a substitute" in text
     assert words in text
 
 
