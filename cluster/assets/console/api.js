@@ -12,7 +12,8 @@ let key = "";
 
 /** Set the API key, which is held in memory only. @param {string} value */
 export function useKey(value) {
-  key = value;
+  // A browser refuses to send other characters, so the service could not reject the key.
+  key = value.replace(/[^ -\u00ff]/g, "?");
 }
 
 export class ServiceError extends Error {

@@ -122,7 +122,7 @@ byId("key").oninput = () => {
   useKey(byId("key").value.trim());
   void showModel();
   compare.clearMessage();
-  explore.forgetSamples();
+  explore.closeSamples();
   if (!location.hash.startsWith("#compare")) openFromUrl(); // Compare would lose its edits.
 };
 addEventListener("hashchange", () => {

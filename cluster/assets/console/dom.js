@@ -69,6 +69,11 @@ export function shortRevision(text) {
   return text.replace(/\b([0-9a-f]{7})[0-9a-f]{33}/, "$1");
 }
 
+/** Show what `text` has in backticks as code. @param {string} text @returns {(Node|string)[]} */
+export function withCode(text) {
+  return text.split(/`([^`]+)`/).map((part, i) => (i % 2 ? el("code", {}, part) : part));
+}
+
 /** @param {unknown} error */
 export function errorText(error) {
   return error instanceof Error ? error.message : String(error);

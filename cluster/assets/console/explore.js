@@ -34,7 +34,11 @@ export function explorePage(page, compare, openedFile) {
     el("span", { class: "hint" }, "A recording, JSONL from the score, rescore or annotate command, or any rows with rewards. The file is not uploaded."),
     input);
   page.append(drop, links, meter, message, view);
-  input.onchange = () => input.files?.[0] && openFile(input.files[0]);
+  input.onchange = () => {
+    const file = input.files?.[0];
+    input.value = ""; // Otherwise, choosing the same name again is no change.
+    if (file) openFile(file);
+  };
   drop.ondragover = (/** @type {DragEvent} */ event) => { event.preventDefault(); drop.classList.add("over"); };
   drop.ondragleave = () => drop.classList.remove("over");
   drop.ondrop = (/** @type {DragEvent} */ event) => {
@@ -60,7 +64,6 @@ export function explorePage(page, compare, openedFile) {
   function openSamples(query, navigation) {
     if (query === shownQuery) return;
     shownQuery = query;
-    input.value = "";
     drop.classList.add("small");
     page.append(drop);
     const focused = links.querySelector(":focus")?.textContent;
@@ -105,7 +108,18 @@ export function explorePage(page, compare, openedFile) {
     shownQuery = "";
   }
 
-  return { openSamples, forgetSamples };
+  /** Remove recorded samples from the page. A file stays. */
+  function closeSamples() {
+    forgetSamples();
+    if (!links.hasChildNodes()) return;
+    nReads++;
+    meter.hidden = true;
+    message.textContent = "";
+    links.replaceChildren();
+    view.replaceChildren();
+  }
+
+  return { openSamples, forgetSamples, closeSamples };
 }
 
 /** @param {Table} table */

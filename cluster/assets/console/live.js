@@ -40,12 +40,24 @@ export function livePage(page, openSamples) {
 
   async function refresh() {
     const late = setTimeout(() => markStale("The service is not answering."), LATE_AFTER_MS);
-    const now = await request("v1/status").catch((error) => markStale(errorText(error)));
+    const now = await request("v1/status").catch((error) => {
+      if (error.code === "unauthorized") clear();
+      markStale(errorText(error));
+    });
     clearTimeout(late);
     if (!now) return;
     page.classList.remove("stale");
     updatedAt = new Date().toLocaleTimeString("en-GB");
     update(now);
+  }
+
+  /** Hide the figures, which were loaded with a key that the page no longer has. */
+  function clear() {
+    run.update({});
+    usage.update({});
+    noRun.hidden = true;
+    service.hidden = true;
+    updatedAt = "";
   }
 
   /** @param {string} reason */

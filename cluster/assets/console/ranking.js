@@ -1,6 +1,6 @@
 /** The ranking view: rewards as bars, margins between responses, and the tokenized input. */
 
-import { request } from "./api.js";
+import { request, ServiceError } from "./api.js";
 import { duration, el, errorText, number } from "./dom.js";
 import { rankBody } from "./snippets.js";
 
@@ -58,7 +58,6 @@ function probability(margin) {
  * @param {PartName} partName
  */
 function card(comparison, each, at, next, share, partName) {
-  const tokens = el("div", { class: "tokens" });
   return el("li", { class: at === 0 ? "card best" : "card" },
     el("div", { class: "head" },
       el("span", { class: "rank" }, String(at + 1)),
@@ -69,8 +68,14 @@ function card(comparison, each, at, next, share, partName) {
     el("p", { class: "hint" }, `response ${each.response + 1}${each.n_tokens ? ` · ${number(each.n_tokens)} tokens` : ""} `,
       ...warnings(each)),
     parts(each, partName),
-    el("details", { ontoggle: (/** @type {any} */ event) => event.target.open && showTokens(tokens, comparison, each.response) },
-      el("summary", {}, "Tokenized input"), tokens));
+    tokenDetails(comparison, each.response));
+}
+
+/** @param {Comparison} comparison @param {number} response */
+function tokenDetails(comparison, response) {
+  const tokens = el("div", { class: "tokens" });
+  return el("details", { ontoggle: (/** @type {any} */ event) => event.target.open && showTokens(tokens, comparison, response) },
+    el("summary", {}, "Tokenized input"), tokens);
 }
 
 /** List a reward's components, steps and objectives. @param {any} each @param {PartName} partName */
@@ -100,7 +105,8 @@ function failedCard(comparison, each, partName) {
       el("span", { class: "rank" }, "–"), el("span", { class: "reward" }, each.error.code)),
     el("p", { class: "text" }, comparison.responses[each.response] ?? ""),
     el("p", { class: "message" }, each.error.message),
-    parts(each, partName));
+    parts(each, partName),
+    each.error.code === "too_long" && tokenDetails(comparison, each.response));
 }
 
 /** @param {HTMLElement} place @param {Comparison} comparison @param {number} response */
@@ -108,20 +114,43 @@ async function showTokens(place, comparison, response) {
   if (place.querySelector(".token-list")) return;
   try {
     const { prompt, responses } = rankBody(comparison);
-    const conversations = [{ prompt, response: responses[response] }];
-    const [encoding] = (await request("v1/tokenize", { conversations })).results;
+    const characters = [...responses[response]];
+    const { encoding, length } = await tokenizeStart(prompt, characters);
     const withIds = el("input", { type: "checkbox" });
     const shown = el("p", { class: "ids-hidden token-list", tabindex: 0, "aria-label": "Tokens" },
       ...encoding.tokens.map((/** @type {string} */ text, /** @type {number} */ i) =>
         token(text, encoding.ids[i], i < encoding.prompt_len)));
     withIds.onchange = () => shown.classList.toggle("ids-hidden", !withIds.checked);
     place.replaceChildren(
+      length < characters.length ? el("p", { class: "hint" }, `Only the first ${number(length)} of the response's ${number(characters.length)} characters fit.`) : "",
       el("p", { class: "hint" }, `${encoding.ids.length} tokens${encoding.prompt_len ? `, ${encoding.prompt_len} in the prompt` : ""}${encoding.n_bos ? `, ${encoding.n_bos} BOS` : ""} `,
         el("label", {}, withIds, " show ids")),
       shown);
   } catch (error) {
     place.replaceChildren(el("p", { class: "message" }, errorText(error)));
   }
+}
+
+/** Tokenize as much of a response as the model reads. The service refuses any more. @param {any} prompt @param {string[]} characters */
+async function tokenizeStart(prompt, characters) {
+  let longest;
+  let refusal;
+  let [fitting, tooLong] = [0, characters.length + 1];
+  let length = characters.length;
+  do {
+    try {
+      const conversations = [{ prompt, response: characters.slice(0, length).join("") }];
+      longest = { encoding: (await request("v1/tokenize", { conversations })).results[0], length };
+      fitting = length;
+    } catch (error) {
+      if (!(error instanceof ServiceError) || error.code !== "too_long") throw error;
+      refusal ??= error;
+      tooLong = length;
+    }
+    length = Math.floor((fitting + tooLong) / 2);
+  } while (length > fitting);
+  if (!longest) throw refusal;
+  return longest;
 }
 
 /** @param {string} text @param {number} id @param {boolean} inPrompt */

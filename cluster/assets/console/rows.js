@@ -27,6 +27,7 @@ import { promptKey } from "./prompts.js";
 export const OTHER = "other_reward";
 const CHUNK_ROWS = 2000;
 const NOT_A_ROW = { code: "unreadable", message: "This is not a JSON object." };
+const STRING_OR_NOT_FINITE = /"[^"\\]*(?:\\.[^"\\]*)*"?|NaN|-?Infinity/g;
 /** Keys that may hold rewards; other numeric fields are ignored. */
 const REWARDS = /reward|score|rating|logit/i;
 
@@ -39,7 +40,7 @@ const REWARDS = /reward|score|rating|logit/i;
 export async function readTable(file, progress) {
   const isArray = (await file.slice(0, 1024).text()).trimStart().startsWith("[");
   /** @type {Numbered[]} */
-  const rows = isArray ? numbered(JSON.parse(await file.text())) : await readLines(file, (share) => progress(share / 2));
+  const rows = isArray ? numbered(parseArray(await file.text())) : await readLines(file, (share) => progress(share / 2));
   const table = new TableBuilder(rows);
   for (const [at, [number, row]] of rows.entries()) {
     table.addRow(row, number);
@@ -77,9 +78,27 @@ async function readLines(file, progress) {
 /** @param {string} line */
 function parseLine(line) {
   try {
-    return JSON.parse(line);
+    return parseJson(line);
   } catch {
     return line;
+  }
+}
+
+/** @param {string} text @returns {any[]} */
+function parseArray(text) {
+  try {
+    return parseJson(text);
+  } catch {
+    throw new Error("This file begins with “[” but is not a whole JSON array. If it was cut off, write or copy it again.");
+  }
+}
+
+/** Parse JSON as Python writes it. A number that is not finite becomes null. @param {string} text */
+export function parseJson(text) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return JSON.parse(text.replace(STRING_OR_NOT_FINITE, (found) => (found.startsWith('"') ? found : "null")));
   }
 }
 

@@ -1,7 +1,7 @@
 /** A job's history: curves over its steps, and the statistics of one step. */
 
 import { curveCards } from "./curves.js";
-import { count, dataTable, duration, el, number, percent, rounded, shortRevision, stepName } from "./dom.js";
+import { count, dataTable, duration, el, number, percent, rounded, shortRevision, stepName, withCode } from "./dom.js";
 import { effectPlots, effectTable, labelOf, SUM, TOTAL, TRAINER } from "./effects.js";
 
 /**
@@ -86,7 +86,7 @@ export function runView(openSamples, onDraw) {
     title.textContent = jobName(run, runs);
     summary.textContent = summarize(run);
     const warnings = [...run.remarks, ...(recording?.error ? [`Samples are not being recorded: ${recording.error}`] : [])];
-    remarks.replaceChildren(...warnings.map((text) => el("p", {}, text)));
+    remarks.replaceChildren(...warnings.map((text) => el("p", {}, ...withCode(text))));
     const scrolled = effects.firstElementChild?.scrollLeft ?? 0;
     effects.replaceChildren(...effectTable(run));
     effects.firstElementChild?.scrollTo(scrolled, 0);
@@ -273,7 +273,7 @@ function modelChanges({ unit, steps }) {
 /** @param {string} unit @param {any} entry @param {any} recording */
 function recordingHelp(unit, entry, recording) {
   if (entry.recording) {
-    const size = recording?.folder ? ` Recorded in ${recording.folder}: ${number(recording.mib, 1)} of ${number(recording.max_mib)} MiB.` : "";
+    const size = recording?.folder ? ` Recorded in ${recording.folder}: ${number(recording.job_mib[entry.recording], 1)} of ${number(recording.max_mib)} MiB.` : "";
     return [`Choose a ${unit} on a curve or with the slider to read its samples.${size}`];
   }
   if (recording?.isReport) return [`This page has samples of other ${unit}s only.`];

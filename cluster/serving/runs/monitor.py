@@ -133,8 +133,8 @@ class RunMonitor:
             numbers = recorded.get(entry.recording, [])
             return bisect_left(numbers, entry.first) < bisect_left(numbers, entry.last + 1)
 
-        latest = jobs[0].list_recordings() if jobs else set()
-        status = self._recording.get_status(latest) if self._recording else None
+        by_job = [job.list_recordings() for job in jobs]
+        status = self._recording.get_status(by_job) if self._recording else None
         runs = tuple(summarize_jobs(jobs, "train", has_samples))
         evaluations = tuple(summarize_jobs(jobs, "eval", has_samples))
         return RunsReport(runs, status, not self._has_reports, evaluations)

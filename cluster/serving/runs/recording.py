@@ -148,11 +148,15 @@ class Recording:
                 for recording, files in self._files.items()
             }
 
-    def get_status(self, of_job: Collection[str]) -> RecordingStatus:
-        """Return the size of a job's recordings, and the reason if the last step is missing."""
+    def get_status(self, by_job: Sequence[Collection[str]]) -> RecordingStatus:
+        """Return the sizes and any error, given each job's recordings with the latest job first."""
         with self._lock:
-            mib = sum(self._measure(of_job).values()) / MIB
-        return RecordingStatus(str(self._folder), mib, self._max_bytes / MIB, self._error)
+            sizes = self._measure(self._files)
+        totals = [sum(sizes.get(each, 0) for each in of_job) / MIB for of_job in by_job]
+        job_mib = {each: mib for of_job, mib in zip(by_job, totals, strict=True) for each in of_job}
+        latest_mib = totals[0] if totals else 0.0
+        max_mib = self._max_bytes / MIB
+        return RecordingStatus(str(self._folder), latest_mib, max_mib, self._error, job_mib)
 
     def _set_error(self, cause: str) -> None:
         error = f"samples were not recorded in {self._folder}: {cause}. Scoring is not affected"

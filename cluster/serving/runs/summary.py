@@ -81,12 +81,20 @@ class RunSummary:
 
 @dataclass(frozen=True)
 class RecordingStatus:
-    """The folder of recorded samples. `error` says why the last step was not written, or is ""."""
+    """The folder of recorded samples.
+
+    Attributes:
+        mib: The size of the latest job's samples.
+        max_mib: The limit of each job.
+        error: Why the last step was not written, or "".
+        job_mib: The size of each job's samples, under the id of each of its recordings.
+    """
 
     folder: str
     mib: float
     max_mib: float
     error: str = ""
+    job_mib: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

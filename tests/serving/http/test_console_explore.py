@@ -5,6 +5,7 @@ import bz2
 import gzip
 import json
 import lzma
+import math
 import shlex
 import subprocess
 from pathlib import Path
@@ -189,3 +190,28 @@ def test_images_are_shown_or_named_and_separate_equal_prompts(page, tmp_path):
     assert encoded[:20] not in text
     decode = "(all) => Promise.all(all.map((img) => img.decode().then(() => img.naturalWidth)))"
     assert page.locator(".group img").evaluate_all(decode) == [draw("red").width] * 2
+
+
+def test_a_file_that_is_chosen_again_is_read_again(page, explore):
+    row = {"prompt": "p", "response": "a", "reward": 1}
+    explore([row])
+    assert page.input_value("#file") == ""  # A browser reports no change for the same name.
+
+    explore([row] * 2)
+    page.get_by_text("2 rows, 2 responses").wait_for()
+
+
+@pytest.mark.parametrize("is_array", [False, True])
+def test_a_number_that_is_not_finite_costs_no_other_reward(page, tmp_path, is_array):
+    responses = ['Say "NaN"', "-Infinity", "c", "d"]
+    row = {"prompt": "p", "responses": responses, "rewards": [2, 1, math.nan, -math.inf]}
+    path = tmp_path / "rows.json"
+    path.write_text(json.dumps([row] if is_array else row))
+
+    assert "1 row, 4 responses" in open_path(page, path)
+    assert texts(page, ".group .answer .sample") == responses
+    assert texts(page, ".group dd") == ["2.000", "1.000", "\u2013", "\u2013"]
+
+
+def test_a_cut_array_is_explained(explore):
+    assert "is not a whole JSON array" in explore([], more='[{"reward": 1}, {"rew')

@@ -220,3 +220,91 @@ def test_live_marks_its_figures_as_old_while_the_status_hangs(page):
     held[0].continue_()
     page.locator("#live:not(.stale)").wait_for()
     assert page.text_content("#live > .message") == ""
+
+
+def test_the_report_shows_the_highest_and_the_lowest_reward_of_a_step(
+    monkeypatch, tmp_path, open_report
+):
+    groups = {"wide": [9.0, -1.0], "narrow": [2.0, 1.0], "low": [0.0, -5.0]}
+
+    async def train():
+        job = Watched(monkeypatch, tmp_path)
+        for prompt, rewards in groups.items():
+            await job.call([(prompt, "a"), (prompt, "b")], [*map(score, rewards)], step=1)
+        await job.settle()
+        await job.stop()
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(asyncio.run, train()).result()
+    page = open_report(tmp_path)
+
+    assert texts(page, ".group .asked") == ["wide", "low"]
+    assert texts(page, ".group .badge") == ["best", "worst"]
+
+
+def test_each_job_shows_the_size_of_its_own_samples(page, record):
+    large = ["a" * 100_000, "b" * 100_000]
+    results = [score(1.0), score(2.0)]
+    record(("large", 1, large, results), ("small", 1, ["a", "b"], results))
+    open_tab(page, "Live")
+
+    for job, size in [("large", "0.2"), ("small", "0.0")]:
+        page.locator(".jobs select").select_option(label=job)
+        assert f": {size} of 1,024 MiB" in page.text_content(".help")
+
+
+@pytest.mark.parametrize("key", ["", "open\u2011sesame"])
+def test_a_wrong_key_is_named_and_hides_what_the_right_one_loaded(page, record, key):
+    record(("job", 1, ["a", "b"], [score(1.0), score(2.0)]))
+    open_tab(page, "Live")
+    page.get_by_role("button", name="Open samples").click()
+    page.locator("#explore .group").wait_for()
+    open_tab(page, "Live")
+    page.unroute("**/v1/status")
+
+    page.get_by_label("API key").fill(key)
+
+    page.locator("#live > .message", has_text="missing or invalid").wait_for()
+    assert page.inner_text("#live").strip() == page.text_content("#live > .message")
+    assert page.locator("#explore .group").count() == 0
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_text_on_a_tinted_background_has_the_contrast_of_wcag_aa(page, explore, scheme):
+    contrast = """element => {
+        const pen = new OffscreenCanvas(1, 1).getContext("2d");
+        const paint = color => {
+            pen.fillStyle = color;
+            pen.fillRect(0, 0, 1, 1);
+            const [r, g, b] = [...pen.getImageData(0, 0, 1, 1).data].map(byte => byte / 255)
+                .map(c => (c <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4));
+            return 0.2126 * r + 0.7152 * g + 0.0722 * b + 0.05;
+        };
+        const behind = each => {
+            if (each.parentElement) behind(each.parentElement);
+            return paint(getComputedStyle(each).backgroundColor);
+        };
+        const ratio = behind(element) / paint(getComputedStyle(element).color);
+        return Math.max(ratio, 1 / ratio);
+    }"""
+    page.emulate_media(color_scheme=scheme)
+    row = {"prompt": "p", "responses": ["a", "b"], "rewards": [1, 2], "other_rewards": [2, 1]}
+    explore([row | {"kept": ["best", "failed"]}])
+
+    tinted = page.locator(".badge, [aria-selected=true], .scores .best > *")
+    ratios = tinted.evaluate_all(f"all => all.map({contrast})")
+
+    assert len(ratios) >= 6
+    assert min(ratios) >= 4.5
+
+
+def test_compare_shows_the_tokens_that_fit_of_a_response_that_is_too_long(page, scorer):
+    open_tab(page, "Compare")
+    page.get_by_label("Response 1", exact=True).fill("word " * 3000)
+    rank(page)
+
+    page.locator(".card.failed summary").click()
+
+    note, size = texts(page, ".card.failed .tokens .hint")
+    assert re.fullmatch(r"Only the first [\d,]+ of the response's 15,000 characters fit.", note)
+    assert size.startswith(f"{scorer.encoder.max_tokens} tokens")

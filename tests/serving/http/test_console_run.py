@@ -75,7 +75,12 @@ class Service:
             "deployments": [],
             "runs": [run()],
             "usage": {},
-            "recording": {"folder": "samples", "mib": 1.5, "max_mib": 1024, "error": ""},
+            "recording": {
+                "folder": "samples",
+                "job_mib": {"r/1&2": 1.5},
+                "max_mib": 1024,
+                "error": "",
+            },
         }
         page.route("**/v1/status", lambda route: self.answer(route, json.dumps(self.status)))
         page.route("**/v1/samples?*", self.samples)
@@ -314,7 +319,7 @@ def test_long_hostile_names_stay_text_and_fit_a_phone(page, service):
         row(2, job=text, kept=[text], prompt=text, responses=[text] * 3, fields=[{text: text}] * 3)
         | {"reward_components": [failed, {text: {"value": 1}}, None], "other_rewards": [1, 2, 3]}
     ]
-    recording = {"folder": text, "mib": 0, "max_mib": 1, "error": text}
+    recording = {"folder": text, "job_mib": {}, "max_mib": 1, "error": text}
 
     service.visit(runs=[run(text, steps=steps, remarks=[text]), run()], recording=recording)
     page.set_viewport_size({"width": 390, "height": 844})
@@ -325,3 +330,9 @@ def test_long_hostile_names_stay_text_and_fit_a_phone(page, service):
     assert texts(page, ".group .asked") == [text]
     assert page.evaluate("document.documentElement.scrollWidth") <= 390
     assert page.locator("main img, main script, main b").count() == 0
+
+
+def test_a_remark_shows_its_backticks_as_code(page, service):
+    service.visit(runs=[run(remarks=["Set `clip`, or `gate`."])])
+    assert texts(page, ".remarks p") == ["Set clip, or gate."]
+    assert texts(page, ".remarks code") == ["clip", "gate"]
