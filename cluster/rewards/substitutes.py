@@ -24,18 +24,18 @@ class _Advice(NamedTuple):
 _ADVICE = {
     "n_unfinished": _Advice(
         "Most ended in their reasoning",
-        "brevity",
+        "the run teaches brevity",
         "allow longer responses (TRL: max_completion_length, verl: data.max_response_length, "
         "OpenRLHF: --rollout.max_new_tokens), or set the chat template's enable_thinking to false",
     ),
     "n_overlong": _Advice(
         "Most were too long to rate",
-        "brevity",
+        "the run teaches brevity",
         "set engine.answer_only, raise engine.max_tokens, or use a model with a longer context",
     ),
     "n_other": _Advice(
         "Most failed for what they contain",
-        "the policy to avoid those failures",
+        "the run teaches the policy to avoid those failures",
         "fix their cause, which the trainer's log names",
     ),
 }
@@ -91,7 +91,7 @@ def describe_substitutes(sums: Sums, place: str, expected: Sums | None = None) -
         if name == TOTAL:  # Only the caller knows what it does with an error.
             outcome = f"got no reward. {advice.cause}. If the trainer gives them a substitute,"
         return (
-            f"{n_replaced:,.0f} of {n_results:,.0f} samples in {place} {outcome} the run teaches "
+            f"{n_replaced:,.0f} of {n_results:,.0f} samples in {place} {outcome} "
             f"{advice.lesson}. If you do not want that, {advice.remedy}."
         )
     return ""
