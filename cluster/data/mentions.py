@@ -7,7 +7,7 @@ may be either, and one that stands where only a template or a processor puts it.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from cluster.data.media import PLACEHOLDER
 
@@ -26,7 +26,8 @@ _CONTINUED = re.compile(r"[\w:=] ")
 
 def has_marker(text: str, pattern: re.Pattern[str]) -> bool:
     """Return whether `text` has a match of `pattern` that the words next to it do not quote."""
-    return not all(map(_is_mention, pattern.finditer(text)))
+    closed_at = _find_last_closings(text)
+    return not all(_is_mention(match, closed_at) for match in pattern.finditer(text))
 
 
 def may_stand_for_media(text: str, pattern: re.Pattern[str] = PLACEHOLDER) -> bool:
@@ -46,9 +47,10 @@ def stands_for_media(text: str, pattern: re.Pattern[str] = PLACEHOLDER) -> bool:
 def _find_unquoted(text: str, pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:
     if not pattern.search(text):
         return
+    closed_at = _find_last_closings(text)
     for start, end in _find_prose(text):
         for markup in _MEDIA_MARKUP.finditer(text, start, end):
-            if _has_match(markup, pattern) and not _is_mention(markup):
+            if _has_match(markup, pattern) and not _is_mention(markup, closed_at):
                 yield markup
 
 
@@ -77,14 +79,17 @@ def _find_prose(text: str) -> Iterator[tuple[int, int]]:
     yield position, len(text)
 
 
-def _is_mention(match: re.Match[str]) -> bool:
+def _find_last_closings(text: str) -> dict[str, int]:
+    return {tag: text.rfind(closing) for tag, closing in _CLOSINGS.items()}
+
+
+def _is_mention(match: re.Match[str], closed_at: Mapping[str, int]) -> bool:
     """Return whether a match is quoted, is called a tag, or is closed as in HTML."""
     text = match.string
     start, end = match.span()
     is_quoted = text[start - 1 : start] + text[end : end + 1] in _QUOTES
     is_named = _NAMED_AS_MARKUP.match(text, end) is not None
-    tags = (tag for tag in _CLOSINGS if tag in match[0])
-    is_closed = any(text.find(_CLOSINGS[tag], start) >= 0 for tag in tags)
+    is_closed = any(at > start and tag in match[0] for tag, at in closed_at.items())
     return is_quoted or is_named or is_closed
 
 
