@@ -1,7 +1,7 @@
 """Compiled layers are used only if they match the uncompiled ones."""
 
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -25,6 +25,10 @@ def test_layers_compile_once_before_capture_and_give_the_same_rewards(
     ]
     seen = Mock()
 
+    def record(run):
+        with patch("cluster.engine.kernels.gpu.launch"):  # A capture runs no kernel.
+            return None, run()
+
     def compiler(graph, inputs):
         seen.compile()
         return graph.forward
@@ -33,7 +37,7 @@ def test_layers_compile_once_before_capture_and_give_the_same_rewards(
     expected = [rewards(engine, call) for call in calls]
     torch.compiler.reset()
     execution_plan.compile_layers(engine.model.module, compiler)
-    seen.record.side_effect = lambda run: (None, run())
+    seen.record.side_effect = record
     capture_graphs(engine.model, (256,), seen, {}, 2048)  # Its graph cannot be replayed.
     assert [rewards(engine, call) for call in calls] == expected
     assert [name for name, *_ in seen.method_calls[seen.compile.call_count - 1 :]] == [
