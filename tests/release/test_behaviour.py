@@ -30,7 +30,7 @@ from cluster.types import SCORING_VERSION
 UNRECORDED = re.compile(r"0\.1\.0|.*\.dev\d+")
 VERSIONS = [each for each in {**COMMITS, __version__: "HEAD"} if not UNRECORDED.fullmatch(each)]
 """The releases whose results are recorded, including one that is about to be published."""
-RELEASED_SCORING_VERSION = 9
+RELEASED_SCORING_VERSION = 10
 """The highest scoring version of the latest release."""
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
