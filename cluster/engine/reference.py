@@ -30,6 +30,7 @@ from cluster.engine.checkpoint.model_files import (
 )
 from cluster.engine.checkpoint.tensor_names import build_key_mapping, is_internlm2
 from cluster.engine.device import resolve_device
+from cluster.engine.encoding.template_date import with_fixed_date
 from cluster.engine.encoding.template_roles import to_template_roles
 from cluster.engine.heads.head_layers import RewardHead
 from cluster.engine.heads.heads import Head, HeadReader
@@ -303,13 +304,14 @@ class TransformersReference:
         messages = chat.messages[:-1] if prompt_only else chat.messages
         if self._format.system and chat.messages[0]["role"] != "system":
             messages = [{"role": "system", "content": self._format.system}, *messages]
+        tools = list(chat.tools) or None
         return self._tokenizer.apply_chat_template(
             to_template_roles(self._tokenizer, messages),
-            tools=list(chat.tools) or None,
+            tools=tools,
             tokenize=tokenize,
             return_dict=False,
             add_generation_prompt=prompt_only,
-            **chat.template_kwargs,
+            **with_fixed_date(self._tokenizer, chat.template_kwargs, tools),
         )
 
     def _render(self, chat: Chat | ChatWithTools) -> str | NotScored:

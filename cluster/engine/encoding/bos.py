@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from cluster.engine.encoding.template_date import with_fixed_date
 from cluster.engine.encoding.template_roles import to_template_roles
 from cluster.engine.encoding.tokenizer import find_added_ids
 from cluster.types import BosPolicy
@@ -91,7 +92,8 @@ def render_sample(tokenizer: Any) -> str:
     for chat in (_SAMPLE_TURNS * 2, _SAMPLE_TURNS):
         messages = to_template_roles(tokenizer, chat)
         try:
-            return str(tokenizer.apply_chat_template(messages, tokenize=False))
+            variables = with_fixed_date(tokenizer, {})
+            return str(tokenizer.apply_chat_template(messages, tokenize=False, **variables))
         except Exception:  # A template may raise anything. `ChatEncoder` rejects an unusable one.
             continue
     return ""

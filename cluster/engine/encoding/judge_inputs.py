@@ -17,6 +17,7 @@ from jinja2 import TemplateError
 from cluster.data.judge_input import JudgeInput
 from cluster.data.response import split_reasoning
 from cluster.engine.encoding.markers import Markers
+from cluster.engine.encoding.template_date import with_fixed_date
 from cluster.engine.packing import count_common_prefix
 from cluster.errors import ConfigError, InvalidInput, RewardError
 from cluster.types import ChatWithTools, Encoding, TokenIds
@@ -104,7 +105,7 @@ def find_reply_start(tokenizer: Any, judge_input: JudgeInput) -> str:
     messages = list(judge_input.content)
     if not _opens_turn(judge_input):
         return prefill
-    variables = _get_variables(str(tokenizer.chat_template))
+    variables = with_fixed_date(tokenizer, _get_variables(str(tokenizer.chat_template)))
     render = partial(tokenizer.apply_chat_template, tokenize=False, **variables)
     prompt = history = answered = ""
     with suppress(TemplateError, TypeError, ValueError):  # Only the mass can tell in that case.

@@ -14,7 +14,7 @@ from typing import Any
 from cluster.config import EngineConfig, split_revision
 from cluster.data.converter import Converter
 from cluster.data.text import frames
-from cluster.data.text.learning import DATE_VARIABLE, Template
+from cluster.data.text.learning import Template
 from cluster.data.text.template_parser import TemplateParser
 from cluster.engine.checkpoint.hub import forget_unverified
 from cluster.engine.checkpoint.model_files import resolve_model_folder, resolve_tokenizer_folder
@@ -28,7 +28,6 @@ from cluster.types import ChatWithTools
 _LOAD_LOCK = Lock()
 """Hooks run in many threads, and the first import of Transformers is not thread-safe."""
 _WITNESS = "witness0w"
-_DATE_MACRO = "{% macro strftime_now(_) %}{{ " + DATE_VARIABLE + " }}{% endmacro %}{{ '' }}"
 
 
 @lru_cache(maxsize=4)
@@ -173,9 +172,6 @@ def _try_render(
             {**m, "content": [{"type": "text", "text": m["content"]}]} for m in chat.messages
         ]
         chat = replace(chat, messages=messages)
-    if DATE_VARIABLE in chat.template_kwargs and "strftime_now" in str(tokenizer.chat_template):
-        source = _DATE_MACRO + tokenizer.get_chat_template(tools=chat.tools or None)
-        chat = replace(chat, template_kwargs={**chat.template_kwargs, "chat_template": source})
     with suppress(Exception):  # A template may raise any exception.
         return render(tokenizer, chat, generation_prompt, removal="none")
     with suppress(Exception):

@@ -7,13 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from cluster.engine.encoding.bos import BosRemoval, remove_bos
+from cluster.engine.encoding.template_date import with_fixed_date
 from cluster.engine.encoding.template_roles import to_template_roles
 from cluster.engine.images.inputs import IMAGE_MARK, split_at_marks
 from cluster.types import Chat, ChatWithTools, TokenIds
-
-_DATE_FUNCTION = "strftime_now"
-_FIXED_DATE_MACRO = f"{{% macro {_DATE_FUNCTION}(format) %}}26 Jul 2024{{% endmacro %}}{{{{ '' }}}}"
-"""A template prefix that fixes the date, so that the rendered text is the same every day."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +31,6 @@ def render(
     tokenizer: Any,
     chat: Chat | ChatWithTools,
     generation_prompt: bool = False,
-    at_fixed_date: bool = False,
     removal: BosRemoval = "leading",
 ) -> str:
     """Render `chat` to text with the tokenizer's chat template.
@@ -43,7 +39,6 @@ def render(
         tokenizer: The tokenizer with the template.
         chat: The messages, and any tools and template variables.
         generation_prompt: Whether to end with the header of an assistant turn.
-        at_fixed_date: Whether a template that writes today's date gets a fixed date instead.
         removal: The BOS tokens to remove from the text.
     """
     tools: list[Any] | None = None
@@ -52,8 +47,6 @@ def render(
         tools = list(chat.tools) or None
         variables = dict(chat.template_kwargs)
         chat = chat.messages
-    if at_fixed_date and _DATE_FUNCTION in (source := tokenizer.get_chat_template(tools=tools)):
-        variables["chat_template"] = _FIXED_DATE_MACRO + source
     messages = to_template_roles(tokenizer, chat)
     for message in messages:
         content = message.get("content")
@@ -64,7 +57,7 @@ def render(
         tools=tools,
         tokenize=False,
         add_generation_prompt=generation_prompt,
-        **variables,
+        **with_fixed_date(tokenizer, variables, tools),
     )
     return remove_bos(text, tokenizer.bos_token, removal)
 

@@ -234,6 +234,12 @@ def test_a_dated_template_that_the_trainer_has_not_used_must_be_replaced(
     OfflineScorer.load(configure(folder, chat_template=read_template("llama3")))
 
 
+@pytest.mark.thorough
+def test_verify_gives_its_reference_the_date_of_the_engine(folder):
+    set_turns(folder, "{{ strftime_now('%Y %f') }}" + NEWLINE)  # Microseconds stand for days.
+    assert verify(configure(folder, numerics="reference", max_tokens=200)).passed
+
+
 def test_trl_outranks_the_keys_that_it_kept_from_openrlhf(folder):
     edit_config(folder, normalize_reward=False)
     add_sign_of_trl(folder)

@@ -3,6 +3,7 @@
 import base64
 import json
 from copy import deepcopy
+from datetime import datetime
 from functools import cache
 from itertools import product
 from pathlib import Path
@@ -365,11 +366,31 @@ def test_tool_arguments_are_converted_to_the_format_that_the_template_accepts(na
     )
 
 
-def test_the_date_affects_the_ids_but_not_the_fingerprint():
-    source = "{{ strftime_now('%f') }}" + SOURCES["llama3"]  # microseconds stand for days
-    encoder, tokenizer = model(source)
-    assert encoder.fingerprint == encoder_for(tokenizer).fingerprint
-    assert encode_ids(source, CHAT) != encode_ids(source, CHAT)
+DATES = {
+    "llama3_2": "Today Date: 26 Jul 2024",
+    "smollm3": "Today Date: 26 July 2024",
+    "gptoss": "Current date: 2024-07-26",
+}
+
+
+@pytest.mark.parametrize("name", DATES)
+def test_a_template_gets_a_fixed_date_in_its_own_format(name):
+    encoder, tokenizer = model(name)
+    assert DATES[name] in tokenizer.decode(encoder.encode(CHAT).input_ids)
+    assert DATES[name] in encoder.render_sample()
+
+
+@pytest.mark.parametrize("form", ["%A, %B %-d, %Y at %I:%M %p", "%F %T.%f, 100%% %%d", "%c"])
+def test_the_fixed_date_is_formatted_as_by_python(form):
+    encoder, _ = model(f"{{{{ strftime_now({form!r}) }}}}|" + SOURCES["llama3"])
+    assert encoder.render_sample().partition("|")[0] == datetime(2024, 7, 26).strftime(form)
+
+
+@pytest.mark.parametrize("name", DATES)
+def test_the_date_of_a_sample_replaces_the_fixed_one(name):
+    encoder, tokenizer = model(name)
+    dated = ChatWithTools(CHAT, template_kwargs={"date_string": "1 May 2031"})
+    assert ": 1 May 2031\n" in tokenizer.decode(encoder.encode(dated).input_ids)
 
 
 RULES = {
