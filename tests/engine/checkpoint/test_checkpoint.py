@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import save_file
 from support.checkpoints import edit_config, edit_weights
 from support.scoring import load_engine
-from transformers import ByT5Tokenizer
+from transformers import AutoModelForSequenceClassification, ByT5Tokenizer
 
 from cluster import EngineConfig, OfflineScorer, verify
 from cluster.engine import checkpoint
@@ -176,3 +176,26 @@ def test_a_revision_hashes_a_small_file_fully_and_samples_a_large_one(tmp_path, 
     assert revision("copy", []) == first
     assert revision("middle third", slice(size // 3, 2 * size // 3)) != first
     assert (revision("one value between samples", size // 2) != first) == hashed_fully
+
+
+def test_a_spare_lm_head_changes_no_reward(folder):
+    expected = score_sample(folder)
+    add("lm_head.weight")(folder)
+    assert score_sample(folder) == expected
+
+
+def test_max_tokens_reaches_the_length_that_yarn_covers(folder):
+    yarn = {"rope_type": "yarn", "rope_theta": 1e4, "factor": 4.0}
+    edit_config(folder, max_position_embeddings=64, rope_parameters=yarn)
+    ids = list(range(10, 210))
+    model = AutoModelForSequenceClassification.from_pretrained(folder, dtype=torch.float32)
+    expected = model(torch.tensor([ids])).logits.item()
+
+    def load(max_tokens):
+        return OfflineScorer.load(
+            EngineConfig(model=str(folder), dtype="float32", max_tokens=max_tokens)
+        )
+
+    assert load(200).score([ids])[0].reward == pytest.approx(expected, abs=1e-4)
+    limits = [load(each).info.max_tokens for each in (None, 32, 1000)]
+    assert limits == [64, 32, 4 * 64]
