@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -30,6 +30,7 @@ from cluster.engine.checkpoint.model_files import (
 )
 from cluster.engine.checkpoint.tensor_names import build_key_mapping, is_internlm2
 from cluster.engine.device import resolve_device
+from cluster.engine.encoding.swift_template import LAST_ROUND_ONLY, select_swift_template
 from cluster.engine.encoding.template_date import with_fixed_date
 from cluster.engine.encoding.template_roles import to_template_roles
 from cluster.engine.heads.head_layers import RewardHead
@@ -122,6 +123,7 @@ class TransformersReference:
             self._pad_id = getattr(self._model_config.get_text_config(), "pad_token_id", None)
         self._images = ReferenceProcessor(config, tokenizer) if config.images else None
         tokenizer.chat_template = config.chat_template or select_template(config, tokenizer)
+        tokenizer.chat_template = select_swift_template(tokenizer, self._format)
         if self._head and self._head.template:
             tokenizer_template = (
                 tokenizer.get_chat_template().removesuffix("\n") if tokenizer.chat_template else ""
@@ -284,6 +286,8 @@ class TransformersReference:
                 for text in (line, "\n"):
                     ids += tokenizer.encode(text, add_special_tokens=False)
             return ids
+        if LAST_ROUND_ONLY in tokenizer.chat_template and not prompt_only:
+            return self._tokenize_separately(chat)
         ending = "template" if prompt_only else self._format.ending
         if self.recipe is Recipe.TEMPLATE and ending == "template":
             return list(self._apply_template(chat, True, prompt_only))
@@ -296,6 +300,19 @@ class TransformersReference:
             text = text.replace(tokenizer.bos_token, "")
         adds_tokens = self.recipe is not Recipe.TEMPLATE
         return list(tokenizer(text, add_special_tokens=adds_tokens, verbose=False)["input_ids"])
+
+    def _tokenize_separately(self, chat: Chat | ChatWithTools) -> list[int]:
+        """Tokenize the prompt and the response one by one, inside the tokenizer's own tokens."""
+        encode = partial(self._tokenizer.encode, add_special_tokens=False, verbose=False)
+        text = self._apply_template(chat, False)
+        prompt = self._apply_template(chat, False, prompt_only=True)
+        ids: list[int] = encode(text, add_special_tokens=self.recipe is not Recipe.TEMPLATE)
+        joined = encode(text)
+        if not joined or not text.startswith(prompt):
+            return ids
+        start = ids.index(joined[0])
+        ids[start : start + len(joined)] = encode(prompt) + encode(text.removeprefix(prompt))
+        return ids
 
     def _apply_template(
         self, chat: Chat | ChatWithTools, tokenize: bool, prompt_only: bool = False

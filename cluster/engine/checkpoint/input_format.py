@@ -32,6 +32,7 @@ from cluster.engine.checkpoint.model_files import (
     read_json_file,
     select_tokenizer_source,
 )
+from cluster.engine.checkpoint.swift_formats import SwiftFormat, find_swift_format
 from cluster.engine.checkpoint.tensor_names import get_head_layer_name
 from cluster.engine.heads.heads import Head
 from cluster.errors import ModelRefused
@@ -42,6 +43,11 @@ BOS_KEY = "reward_cluster_bos"
 value is one of the choices of the `engine.bos` setting."""
 ENDING_KEY = "reward_cluster_ending"
 """The key in config.json that records the `Ending` with which the model was trained."""
+SYSTEM_KEY = "reward_cluster_system"
+"""The key in config.json that records the system message of training's chats that had none."""
+SKIPS_PADDING_KEY = "reward_cluster_skips_padding"
+"""The key in an adapter's reward_format.json that is true if its head reads a chat before the
+base's pad token, with which the chat ends."""
 Ending = Literal["template", "no-newline", "eos"]
 """How a rendered chat ends. `template` leaves it unchanged, and `no-newline` removes its final
 newlines. `eos` then also appends a space and the EOS token, unless the text ends with that token.
@@ -69,6 +75,7 @@ class InputFormat:
             if that token is also the pad token.
         pad_source: Where that pad token is found. Adapters that differ only in it can share a base.
         system: The system message of chats that have none, or "".
+        swift: The text on which ms-swift trained, unless `engine.chat_template` replaces it.
     """
 
     bos: BosPolicy = "tokenizer"
@@ -76,6 +83,7 @@ class InputFormat:
     skips_padding: bool = True
     pad_source: PadSource = field(default="config", compare=False)
     system: str = ""
+    swift: SwiftFormat | None = None
 
     def select_pad_id(self, pad_id: int | None, eos_id: int | None) -> int | None:
         """Return which of a tokenizer's ids the training padded with, or None if it is unknown."""
@@ -108,8 +116,9 @@ def resolve_input_format(config: EngineConfig, adapter: EngineConfig | None = No
     record = (full_model, "config.json")
     if find_file(trained, ADAPTER_FORMAT):
         record = (trained, ADAPTER_FORMAT)
-        # Its training has skipped no token, whichever token its base model pads with.
-        detected = replace(detected, skips_padding=False)
+        # By default its training has skipped no token, whichever token its base model pads with.
+        skipped = read_json_file(*record).get(SKIPS_PADDING_KEY, False)
+        detected = replace(detected, skips_padding=bool(skipped))
     bos = config.bos
     if bos == "tokenizer":
         bos = _read_choice(*record, BOS_KEY, BosPolicy, detected.bos)
@@ -137,18 +146,30 @@ def _detect(config: EngineConfig, head: Head | None) -> InputFormat:
         or (head and (head.tokens or head.closing))
     )
     framework = detect_framework(config)
+    # Another trainer keeps this key if it starts from a model of `train`, but does not apply it.
+    record = ADAPTER_FORMAT if find_file(config, ADAPTER_FORMAT) else "config.json"
+    system = read_json_file(config, record).get(SYSTEM_KEY) or ""
     if framework is Framework.TRAIN:
         # It inherits the files of its starting model. Any other format is in its config.json.
-        return InputFormat(_find_train_bos(config, head), "template", skips_padding)
+        return InputFormat(_find_train_bos(config, head), "template", skips_padding, system=system)
     if framework is Framework.SWIFT:
-        arguments = read_swift_arguments(config)
-        system = arguments.get("system") or ""
-        return InputFormat("tokenizer", _find_swift_ending(arguments), skips_padding, system=system)
+        return replace(_detect_swift(config), skips_padding=skips_padding)
     if framework in (Framework.TOKEN_CLASSIFIER, Framework.LLAMA_FACTORY, Framework.TRL):
         return InputFormat("template", "template", skips_padding)
     if framework is Framework.OPENRLHF:
         return InputFormat("template", "eos", skips_padding)
-    return InputFormat(skips_padding=skips_padding)
+    return InputFormat(skips_padding=skips_padding, system=system)
+
+
+def _detect_swift(config: EngineConfig) -> InputFormat:
+    arguments = read_swift_arguments(config)
+    swift = None if config.chat_template else find_swift_format(arguments)
+    return InputFormat(
+        bos="template" if swift and not swift.adds_special_tokens else "tokenizer",
+        ending=_find_swift_ending(arguments),
+        system=arguments.get("system") or "",
+        swift=swift,
+    )
 
 
 def _find_train_bos(config: EngineConfig, head: Head | None) -> BosPolicy:

@@ -30,7 +30,8 @@ def require_same_encoding(
     base_head = resolve_custom_head(config) or Head()
     adapter_head = has_own_head(adapter) and resolve_custom_head(adapter)
     differs = adapter_head and adapter_head.texts != base_head.texts
-    if not differs and select_tokenizer_source(adapter) is adapter:
+    has_tokenizer = select_tokenizer_source(adapter) is adapter
+    if not differs and has_tokenizer:
         tokenizer = load_tokenizer(replace(adapter, head=config.head))
         # Trainers often set a pad token, which does not affect a chat's ids.
         tokenizer.pad_token = encoder.tokenizer.pad_token
@@ -41,7 +42,11 @@ def require_same_encoding(
             != encoder.fingerprint
         )
     input_format = resolve_input_format(config, adapter)
-    if not differs and input_format != resolve_input_format(config):
+    base_format = resolve_input_format(config)
+    if not differs and not has_tokenizer and input_format.swift != base_format.swift:
+        template = load_tokenizer(config, input_format).chat_template
+        differs = template != encoder.tokenizer.chat_template
+    if not differs and input_format != base_format:
         text_config = load_config(config).get_text_config()
         own = encoder.from_tokenizer(encoder.tokenizer, text_config, config, input_format)
         differs = any(

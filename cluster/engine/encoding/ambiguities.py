@@ -26,6 +26,7 @@ from cluster.engine.checkpoint.model_files import (
     resolve_snapshot,
     select_tokenizer_source,
 )
+from cluster.engine.checkpoint.swift_formats import find_swift_format
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.trained_padding import read_chat_end
 from cluster.engine.images.processor import ImageProcessor
@@ -100,12 +101,20 @@ def _check_shared_encoder(
 
 
 def _check_template(encoder: ChatEncoder, config: EngineConfig, trained: EngineConfig) -> None:
-    """Refuse Llama's dated template if the trainer used a template of its own without a date."""
-    arguments = read_swift_arguments(trained)
-    template = arguments.get("template_backend"), arguments.get("template")
+    """Refuse a model whose trainer has templates of its own, unless its text is reproduced."""
+    if config.chat_template:
+        return
     framework = detect_framework(trained)
-    is_undated = framework is Framework.LLAMA_FACTORY or template == ("swift", "llama3")
-    if is_undated and not config.chat_template and _LLAMA_DATE in encoder.render_sample():
+    arguments = read_swift_arguments(trained)
+    is_own = framework is Framework.SWIFT and arguments["template_backend"] == "swift"
+    if is_own and arguments.get("template") and find_swift_format(arguments) is None:
+        raise ModelRefused(
+            f"{trained.model!r} was trained with ms-swift's own template "
+            f"{arguments['template']!r}, whose text is not known here; pass the training format as "
+            "--chat-template (engine.chat_template in a service). That can be the model's "
+            "chat_template.jinja, if it writes a chat like the [INPUT] in the log of the training"
+        )
+    if framework is Framework.LLAMA_FACTORY and _LLAMA_DATE in encoder.render_sample():
         raise ModelRefused(
             f"the chat template of {trained.model!r} writes a dated system message, which "
             f"{framework}'s own template llama3 does not; pass the training format as "
@@ -138,7 +147,8 @@ def _check_padding(
         f"--pad-token (engine.pad_token in a service). Use `tokenizer` if the model's pad token in "
         f"training was {pad}, as under TRL and ms-swift: the reward is then read {by_tokenizer} a "
         f"chat's final {last}. Use `config` to read it {by_config} that token, as Transformers "
-        "does with this config.json"
+        "does with this config.json. For `train`, write the pad_token_id of its training into "
+        f'config.json instead, with "{ENDING_KEY}": "template"'
     )
     snapshot = resolve_snapshot(trained)
     if snapshot and snapshot.problem:

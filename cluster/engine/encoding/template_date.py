@@ -34,9 +34,10 @@ def with_fixed_date(
 
     A date among the variables is written as it is.
     """
-    if DATE_FUNCTION not in str(tokenizer.chat_template):
+    given = variables.get("chat_template")
+    if DATE_FUNCTION not in str(given or tokenizer.chat_template):
         return dict(variables)
     body = _WRITE_OWN_DATE if DATE_VARIABLE in variables else _WRITE_FIXED_DATE
     # The empty expression keeps Jinja from removing a newline with which the template starts.
     macro = f"{{% macro {DATE_FUNCTION}(format) %}}{body}{{% endmacro %}}{{{{ '' }}}}"
-    return {**variables, "chat_template": macro + tokenizer.get_chat_template(tools=tools)}
+    return {**variables, "chat_template": macro + tokenizer.get_chat_template(given, tools)}

@@ -14,6 +14,7 @@ import numpy as np
 from cluster.config import EngineConfig
 from cluster.engine.checkpoint.frameworks import list_unsaved_tokens
 from cluster.engine.checkpoint.head_detection import resolve_custom_head
+from cluster.engine.checkpoint.input_format import InputFormat, resolve_input_format
 from cluster.engine.checkpoint.model_files import (
     find_base_model,
     has_tokenizer_file,
@@ -23,6 +24,7 @@ from cluster.engine.checkpoint.model_files import (
     select_tokenizer_source,
 )
 from cluster.engine.checkpoint.tensor_names import is_internlm2
+from cluster.engine.encoding.swift_template import select_swift_template
 from cluster.engine.heads.heads import find_occurrences
 from cluster.engine.images.template import select_template
 from cluster.errors import ModelRefused
@@ -57,15 +59,17 @@ def import_transformers_without_torch() -> None:
         importlib.util.find_spec = find_spec
 
 
-def load_tokenizer(config: EngineConfig) -> Any:
+def load_tokenizer(config: EngineConfig, input_format: InputFormat | None = None) -> Any:
     """Load the tokenizer of `config.model`, with the chat template that its head needs.
+
+    `input_format` is that of an adapter on top of the model.
 
     Raises:
         ModelRefused: The tokenizer cannot be loaded, or it has no usable chat template.
     """
     tokenizer = read_tokenizer(config)
-    template = select_template(config, tokenizer)
-    tokenizer.chat_template = template
+    set_trained_template(tokenizer, config, input_format or resolve_input_format(config))
+    template = tokenizer.chat_template
     head = resolve_custom_head(config)
     if head and head.template:
         template = tokenizer.chat_template = insert_tokenizer_template(template, head.template)
@@ -81,6 +85,12 @@ def load_tokenizer(config: EngineConfig) -> Any:
             "was trained with as --chat-template (engine.chat_template in a service)"
         )
     return tokenizer
+
+
+def set_trained_template(tokenizer: Any, config: EngineConfig, input_format: InputFormat) -> None:
+    """Replace the tokenizer's chat template if the model was trained with another."""
+    tokenizer.chat_template = select_template(config, tokenizer)
+    tokenizer.chat_template = select_swift_template(tokenizer, input_format)
 
 
 def read_tokenizer(config: EngineConfig, **options: Any) -> Any:

@@ -129,27 +129,6 @@ def test_config_json_overrides_what_is_recognized(folder):
         engine_ids(folder)
 
 
-@pytest.mark.parametrize(
-    ("arguments", "has_newline"),
-    [
-        ({"template": "gemma", "swift_version": "4.0.0"}, False),
-        ({"template": "qwen2_5", "swift_version": "4.0.0"}, True),
-        ({"template": "qwen2_5", "packing_num_proc": 1}, True),  # 3.11 and 3.12
-        ({"template": "qwen2_5"}, False),
-        ({"template": "gemma", "template_backend": "jinja"}, True),
-        ({"template": "gemma", "task_type": "causal_lm"}, True),
-    ],
-)
-def test_ms_swift_gets_the_final_newline_only_if_it_trained_on_it(
-    folder, tiny_tokenizer, arguments, has_newline
-):
-    edit_config(folder, pad_token_id=tiny_tokenizer.pad_token_id)
-    saved = {"task_type": "seq_cls", "template_backend": "swift"} | arguments
-    (folder / "args.json").write_text(json.dumps(saved))
-    text = render(folder) if has_newline else render(folder).removesuffix("\n")
-    assert engine_ids(folder) == tokenize(folder, text, add_special_tokens=True)
-
-
 def add_swift_arguments(folder, **arguments):
     saved = {"rlhf_type": "rm", "template_backend": "swift", "swift_version": "4.6.0"}
     (folder / "args.json").write_text(json.dumps(saved | arguments))
@@ -217,19 +196,14 @@ def test_an_adapter_of_ms_swift_has_its_new_tokens(folder, tmp_path):
     assert engine_ids(adapter, "Hi<|rate|>", retemplate="never")[-1] == n_tokens
 
 
-@pytest.mark.parametrize("trainer", ["ms-swift", "LLaMA-Factory"])
-def test_a_dated_template_that_the_trainer_has_not_used_must_be_replaced(
-    tmp_path, random_checkpoint, trainer
+def test_a_dated_template_that_llama_factory_has_not_used_must_be_replaced(
+    tmp_path, random_checkpoint
 ):
-    if trainer == "ms-swift":
-        folder = shutil.copytree(random_checkpoint, tmp_path / "model")
-        add_swift_arguments(folder, template="llama3")
-    else:
-        folder = save_family(tmp_path / "model", random_checkpoint, PLAIN)
-        save_file(SUMMARY, folder / "value_head.safetensors")
+    folder = save_family(tmp_path / "model", random_checkpoint, PLAIN)
+    save_file(SUMMARY, folder / "value_head.safetensors")
     (folder / "chat_template.jinja").write_text(read_template("llama3_2"))
 
-    with pytest.raises(ModelRefused, match=f"{trainer}.* --chat-template"):
+    with pytest.raises(ModelRefused, match=r"LLaMA-Factory.* --chat-template"):
         OfflineScorer.load(configure(folder))
     OfflineScorer.load(configure(folder, chat_template=read_template("llama3")))
 

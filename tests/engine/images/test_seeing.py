@@ -262,6 +262,19 @@ def add_swift_arguments(folder, **arguments):
     return folder
 
 
+def test_the_template_of_ms_swift_shows_images(tmp_path):
+    folder = save_seeing_model(tmp_path, "qwen3_vl")
+    expected = encode(load_engine(folder, images=True), CHATS)
+    add_swift_arguments(folder, template="qwen3_vl", max_pixels=2**24)
+    (folder / "chat_template.jinja").write_text("Another text.")
+
+    found = encode(load_engine(folder, images=True), CHATS)
+
+    assert [each.input_ids.tolist() for each in found] == [
+        each.input_ids.tolist() for each in expected
+    ]
+
+
 @pytest.mark.parametrize(
     ("arguments", "settings"),
     [

@@ -12,7 +12,9 @@ class Case(NamedTuple):
     Attributes:
         variant: With `eos`, the base has no pad token, and with `pad` its tokenizer has one.
             `added` adds a token in training, `cloned` adopts another model's template and tokens,
-            `system` sets a system message, and `dated` has the template of Llama 3.2.
+            `system` sets a system message, and `dated` has the template of Llama 3.2. Under
+            ms-swift, `unprompted` has no system message, `renamed` another template's, and `plain`
+            no chat template.
     """
 
     template: str
@@ -41,7 +43,14 @@ def cross(*variants):
 
 CASES = {
     "trl": [*cross("eos", "pad", "added"), Case("llama3", "cloned", "lora")],
-    "swift": [*cross("eos", "pad", "added"), Case("qwen", "system", "lora")],
+    "swift": [
+        *cross("eos", "pad", "added"),
+        Case("qwen", "system", "lora"),
+        Case("qwen", "unprompted", "lora"),
+        Case("qwen", "renamed", "full"),
+        Case("qwen", "plain", "lora"),
+        Case("llama3", "dated", "lora"),
+    ],
     "llamafactory": [*cross("eos", "pad", "added"), Case("llama3", "dated", "lora")],
     "openrlhf": cross("eos", "pad"),
 }

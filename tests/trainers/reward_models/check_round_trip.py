@@ -43,7 +43,7 @@ def train(tmp_path_factory):
 
 def find_open_settings(folder):
     """Return the settings that the files in `folder` leave open."""
-    if FOLDERS[folder].variant == "dated":
+    if FOLDERS[folder].variant == "dated" and TRAINER == "llamafactory":
         return {"chat_template": read_template("llama3")}
     if TRAINER == "trl" and folder == "llama3-eos-lora-merged":
         return {"pad_token": "tokenizer"}

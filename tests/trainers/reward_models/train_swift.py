@@ -16,6 +16,9 @@ ARGUMENTS = """
 VARIANTS = {
     "added": ["--new_special_tokens", "[PAD]", "--modules_to_save", "embed_tokens"],
     "system": ["--system", SYSTEM],
+    "unprompted": ["--system", ""],
+    "renamed": ["--template", "qwen"],
+    "plain": ["--use_chat_template", "false"],
 }
 save = RewardTrainer.save_model
 
