@@ -14,8 +14,16 @@ from typing import Any
 from safetensors.torch import load_file, save_file
 
 from cluster.data.files.jsonl import write_json
-from cluster.engine.checkpoint import BOS_KEY, ENDING_KEY, VALUE_HEAD, locate
+from cluster.engine.checkpoint import (
+    BOS_KEY,
+    ENDING_KEY,
+    VALUE_HEAD,
+    InputFormat,
+    locate,
+    resolve_input_format,
+)
 from cluster.engine.checkpoint.frameworks import ADAPTER_FORMAT
+from cluster.engine.checkpoint.input_format import SKIPS_PADDING_KEY, SYSTEM_KEY
 from cluster.engine.checkpoint.model_files import ADAPTER_WEIGHTS
 from cluster.engine.checkpoint.tensor_names import normalize_adapter_tensor_name
 from cluster.engine.heads.head_layers import RewardHead
@@ -43,9 +51,10 @@ def save_adapter(folder: Path, start: StartingModel, state: State, config: Train
         save_file(tensors, folder / file, {"format": "pt"})
     if isinstance(module.score, RewardHead):
         write_head_description(folder, module.score.head)
-    write_json(folder / ADAPTER_FORMAT, {BOS_KEY: start.bos, ENDING_KEY: start.ending})
-    if config.chat_template:
-        load_training_tokenizer(build_checkpoint_config(config)).save_pretrained(folder)
+    write_json(folder / ADAPTER_FORMAT, _describe_format(start.input_format))
+    checkpoint = build_checkpoint_config(config)
+    if config.chat_template or resolve_input_format(checkpoint).swift:
+        load_training_tokenizer(checkpoint).save_pretrained(folder)
 
 
 def restore_adapter(folder: Path, module: Any) -> None:
@@ -55,6 +64,15 @@ def restore_adapter(folder: Path, module: Any) -> None:
         tensors = load_file(folder / file)
         for key, saved in names.items():
             weights[key].copy_(tensors[saved])
+
+
+def _describe_format(input_format: InputFormat) -> dict[str, Any]:
+    return {
+        BOS_KEY: input_format.bos,
+        ENDING_KEY: input_format.ending,
+        SYSTEM_KEY: input_format.system,
+        SKIPS_PADDING_KEY: input_format.skips_padding,
+    }
 
 
 def _plan_files(module: Any, weights: State) -> dict[str, dict[str, str]]:

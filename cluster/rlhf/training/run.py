@@ -30,7 +30,12 @@ from cluster.engine.checkpoint import (
     resolve_custom_head,
     resolve_input_format,
 )
-from cluster.engine.checkpoint.model_files import locate
+from cluster.engine.checkpoint.model_files import (
+    ADAPTER_CONFIG,
+    find_file,
+    locate,
+    read_config_json,
+)
 from cluster.engine.checkpoint.revisions import LOCAL_REVISION_PREFIX
 from cluster.errors import ConfigError
 from cluster.offline.manifest import (
@@ -77,6 +82,7 @@ from cluster.rlhf.training.trainer import (
     format_evaluation,
     make_accelerator,
     new_trainer,
+    resolve_precision,
     train,
 )
 from cluster.types import SCORING_VERSION
@@ -130,6 +136,7 @@ def train_reward_model(
         ModelRefused: If the model cannot be loaded.
         NotFinite: If a step's loss or gradient is not finite. That step is not saved.
     """
+    config = resolve_precision(_restore_precision(config))
     accelerator = make_accelerator(config)
     main = accelerator.is_main_process
     if not main:
@@ -153,7 +160,7 @@ def train_reward_model(
         data = _prepare_data(config, start, run, accelerator.wait_for_everyone, say, strict)
         if main:
             _claim(requested, compute_revision(checkpoint), data.digest, has_progress, say)
-        if resumed and resumed.default_bos == start.bos == "strip":
+        if resumed and resumed.default_bos == start.input_format.bos == "strip":
             say(
                 "This run began in a release that deleted the chat template's BOS tokens. It keeps "
                 "those token ids, and its models are served with them. For a model that matches "
@@ -188,6 +195,14 @@ def train_reward_model(
             finish(run.folder, planned)
             shutil.rmtree(run.folder / PAIRS)
     return judged
+
+
+def _restore_precision(config: TrainConfig) -> TrainConfig:
+    """Replace `mixed_precision: auto` by the precision of the steps that `config.out` holds."""
+    folder = Path(config.out)
+    if config.mixed_precision != "auto" or not (list_checkpoints(folder) or finished(folder)):
+        return config
+    return replace(config, mixed_precision=read_manifest(folder).get("mixed_precision", "auto"))
 
 
 def _check_out(config: TrainConfig) -> None:
@@ -363,7 +378,12 @@ def _describe_resumed_model(config: TrainConfig, manifest: Mapping[str, Any]) ->
     if manifest.get("default_bos") == "strip":  # Its models record no format.
         return ResumedModel(has_linear_head, InputFormat(config.bos), "strip")
     input_format = resolve_input_format(replace(model, bos=config.bos))
-    return ResumedModel(has_linear_head, input_format, "tokenizer")
+    # An adapter has its starting model's pad token, and that model may have moved.
+    full_model = build_checkpoint_config(config) if find_file(model, ADAPTER_CONFIG) else model
+    saved_config = read_config_json(full_model)
+    pad_id = saved_config.get("text_config", {}).get("pad_token_id")
+    pad_id = saved_config.get("pad_token_id") if pad_id is None else pad_id
+    return ResumedModel(has_linear_head, input_format, "tokenizer", pad_id)
 
 
 def _is_due(step: int, every: int | None) -> bool:

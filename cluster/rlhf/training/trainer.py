@@ -14,7 +14,7 @@ import os
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from importlib.util import find_spec
 from pathlib import Path
@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp.wrap import transformer_auto_wrap_policy
 from torch.nn.functional import logsigmoid
 
+from cluster.engine.invariance import has_bfloat16_instructions
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.packing import pack
 from cluster.errors import ConfigError
@@ -84,6 +85,15 @@ def _uses_deepspeed() -> bool:
     return os.environ.get("ACCELERATE_USE_DEEPSPEED", "").lower() == "true"
 
 
+def resolve_precision(config: TrainConfig) -> TrainConfig:
+    """Replace `mixed_precision: auto`. A CPU that emulates bfloat16 is faster without it."""
+    if config.mixed_precision != "auto":
+        return config
+    is_on_cpu = config.device == "cpu" or not torch.accelerator.is_available()
+    is_emulated = is_on_cpu and not has_bfloat16_instructions()
+    return replace(config, mixed_precision="no" if is_emulated else "bf16")
+
+
 def make_accelerator(config: TrainConfig) -> Accelerator:
     """Create this process's `Accelerator`.
 
@@ -96,6 +106,7 @@ def make_accelerator(config: TrainConfig) -> Accelerator:
     """
     if _uses_deepspeed() and find_spec("deepspeed") is None:
         raise ConfigError(_NO_DEEPSPEED)
+    config = resolve_precision(config)
     state = AcceleratorState._shared_state
     if state and AcceleratorState().mixed_precision != config.mixed_precision:
         AcceleratorState._reset_state()
