@@ -171,6 +171,8 @@ class TransformersReference:
         if isinstance(inputs, NotScored):
             return inputs
         ids = self._strip_padding(inputs["input_ids"])
+        if not ids:
+            return NotScored("only padding tokens")
         if self._head is not None:
             try:
                 return PipelineReward(self._apply_head(self._head, ids, chat), ids)

@@ -118,6 +118,19 @@ def test_the_engine_and_the_reference_score_that_text(save_base, run):
     assert verify(configure(folder, numerics="reference", max_tokens=300)).passed
 
 
+@pytest.mark.thorough
+def test_verify_skips_a_chat_that_is_nothing_but_padding(save_base):
+    folder = add_arguments(save_base("qwen2_5"), PLAIN)
+    edit_config(folder, "tokenizer.json", post_processor=None)
+    edit_config(folder, pad_token_id=AutoTokenizer.from_pretrained(folder).eos_token_id)
+    edit_config(folder, "tokenizer_config.json", pad_token=EOS)
+
+    report = verify(configure(folder, numerics="reference", max_tokens=300))
+
+    assert report.passed
+    assert "empty turns (only padding tokens)" in report.skipped
+
+
 def test_without_a_chat_template_only_the_last_round_is_read(save_base):
     folder = add_arguments(save_base("qwen2_5"), PLAIN)
     chat = [public.system("Be kind."), user("Hi"), answer("Hello."), *CHAT]
