@@ -11,7 +11,7 @@ import pytest
 import torch
 from support.groups import read_lines, write_lines
 from support.judge_server import judge_server, said
-from support.public_templates import answer, sources, user, with_template
+from support.public_templates import answer, on_day, sources, user, with_template
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from cluster import EngineConfig, OfflineScorer, train_dpo, train_raft
@@ -153,6 +153,7 @@ def reply_in_turn(name, held_out=None):
     return reply
 
 
+@on_day()
 def assert_trained_on(sequences, tokenizer, text):
     seen = tokenizer.apply_chat_template(PROMPT, add_generation_prompt=True, return_dict=False)
     ids = seen + tokenizer.encode(text + tokenizer.eos_token, add_special_tokens=False)

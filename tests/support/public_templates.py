@@ -3,7 +3,9 @@
 import copy
 import re
 from contextlib import suppress
+from datetime import datetime
 from importlib.resources import files
+from unittest.mock import Mock, patch
 
 from tokenizers import AddedToken
 
@@ -89,6 +91,12 @@ def with_template(tokenizer, source):
     return found
 
 
+def on_day(day=datetime(2024, 7, 26)):
+    """Set the clock that Transformers gives templates, by default to the encoder's fixed date."""
+    return patch("transformers.utils.chat_template_utils.datetime", Mock(now=lambda: day))
+
+
+@on_day()
 def pipeline_ids(tokenizer, chat):
     """Return the ids of the model card's snippet, or an empty list if the template raises."""
     chat = chat if isinstance(chat, ChatWithTools) else ChatWithTools(chat)

@@ -192,7 +192,8 @@ class TemplateParser:
     def complete_text(self, text: str, parsed: ParsedPrompt) -> str | None:
         """Return `text` without padding and with its closing tokens, if the template wrote it.
 
-        The result is None if the template would write the last response differently.
+        The result is None if the template would write the last response differently. The day on
+        which the text was written is replaced, so that it does not affect the reward.
         """
         prompt, rest, variables = parsed
         if rest is not None and _is_blank(rest) and not text.rstrip().endswith(self.markup.stops):
@@ -201,7 +202,12 @@ class TemplateParser:
         chat = ChatWithTools([*prompt.messages, *response], prompt.tools, variables)
         rendered = self._template.render(chat, False) or ""
         body = self._strip_end(self.markup.strip_start(text))
-        return rendered if self.markup.strip_start(rendered).startswith(body.rstrip()) else None
+        if not self.markup.strip_start(rendered).startswith(body.rstrip()):
+            return None
+        if DATE_VARIABLE not in variables:
+            return rendered
+        undated = {name: value for name, value in variables.items() if name != DATE_VARIABLE}
+        return self._template.render(replace(chat, template_kwargs=undated), False)
 
     def close_text(self, text: str) -> str:
         """End a text that cannot be parsed as the template ends a response, if one is open."""

@@ -20,7 +20,7 @@ from functools import cache, partial
 
 import pytest
 from support import policy_tokenizers as real
-from support.public_templates import answer, system, user
+from support.public_templates import answer, on_day, system, user
 from support.rollouts import KINDS, SOURCES, TOOL_SETS, generate, make_tokenizer, register, render
 
 from cluster import ChatWithTools, Encoding
@@ -79,6 +79,7 @@ def decode(name, prompt, response):
     return tuple(tokenizer.decode(ids) for ids in (seen + written, seen, written))
 
 
+@on_day()
 def has_definitions_as_text(scored, tokenizer, chat, prompt):
     """Return whether only the tools differ, which are a system message as the policy saw them."""
     text = render(tokenizer, ChatWithTools([system("Placeholder"), *chat.messages[1:]]))
@@ -132,7 +133,8 @@ def make_reference(model):
 
     def reference(chat):
         if (key := repr(chat)) not in known:
-            text = render(tokenizer, chat)
+            with on_day():  # The policy wrote its text today.
+                text = render(tokenizer, chat)
             known[key] = text, tokenizer.encode(text) if text else None
         return known[key]
 

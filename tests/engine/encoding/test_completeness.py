@@ -1,7 +1,7 @@
 """No message, tool call or argument vanishes in any template that TRL ships."""
 
 import pytest
-from support.public_templates import answer, call, result, system, user, with_template
+from support.public_templates import answer, call, on_day, result, system, user, with_template
 from support.rollouts import SOURCES, make_tokenizer
 
 from cluster import Encoding
@@ -156,6 +156,9 @@ def test_a_template_that_shows_no_arguments_is_not_the_samples_fault(tiny_tokeni
 def test_reasoning_reaches_a_template_that_reads_another_field():
     tokenizer = make_tokenizer("gptoss")
     encoder = ChatEncoder(tokenizer, len(tokenizer), 8192, "template")
-    expected = tokenizer.apply_chat_template([ASKED, SAID | {"thinking": "Hm."}], return_dict=False)
+    with on_day():
+        expected = tokenizer.apply_chat_template(
+            [ASKED, SAID | {"thinking": "Hm."}], return_dict=False
+        )
     for field in ("thinking", "reasoning_content"):
         assert encoder.encode([ASKED, SAID | {field: "Hm."}]).input_ids.tolist() == expected
