@@ -3,7 +3,7 @@
 import pytest
 import torch
 from support.hosted import HostedJudge
-from support.public_templates import answer, sources, user, with_template
+from support.public_templates import answer, on_day, sources, user, with_template
 from support.scoring import load_engine
 from support.vocabularies import SMOLLM2
 from transformers import LlamaConfig, LlamaForCausalLM
@@ -19,6 +19,7 @@ YES_NO = {"Yes": 1, "No": 0}
 ASKED = [user("Is Rome a city?")]
 
 
+@on_day()
 def find_answer(tokenizer, labels):
     """Return the ids before the token at which the template's answers differ, and those tokens."""
     options = {"return_dict": False, "enable_thinking": False}
