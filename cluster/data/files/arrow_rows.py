@@ -18,6 +18,7 @@ from cluster.errors import ConfigError, InvalidInput, install_hint
 PARQUET = b"PAR1"
 ARROW_STREAM = b"\xff\xff\xff\xff"
 JSON_TYPE = "arrow.json"
+TOOL_KEYS = ("tools", "tool_calls")
 _BATCH_ROWS = 64
 """Few, because rows may hold images or long episodes."""
 Decoder = Callable[[Any], Any]
@@ -60,7 +61,7 @@ def drop_tool_nulls(value: Any) -> Any:
     """
     if isinstance(value, dict):
         return {
-            key: without_nulls(item) if key in ("tools", "tool_calls") else drop_tool_nulls(item)
+            key: without_nulls(item) if key in TOOL_KEYS else drop_tool_nulls(item)
             for key, item in value.items()
         }
     return [drop_tool_nulls(item) for item in value] if isinstance(value, list) else value
@@ -89,10 +90,8 @@ def _build_decoder(field: Any) -> Decoder | None:
     """Return the decoder of a field's values, or None if its type has no JSON."""
     import pyarrow as pa
 
-    # Before version 19, pyarrow leaves the type's name in the metadata.
-    unknown = (field.metadata or {}).get(b"ARROW:extension:name", b"").decode(errors="replace")
     kind = field.type
-    if getattr(kind, "extension_name", unknown) == JSON_TYPE:
+    if getattr(kind, "extension_name", "") == JSON_TYPE:
         return json.loads
     if pa.types.is_struct(kind):
         members = {each.name: decoder for each in kind if (decoder := _build_decoder(each))}

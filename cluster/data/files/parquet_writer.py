@@ -1,4 +1,7 @@
-"""Converts JSON lines to one Parquet table, with a bounded number of rows in memory."""
+"""Converts JSON lines to one Parquet table, with a bounded number of rows in memory.
+
+Every value reads back as it was. A column that a row lacks is null there.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ from typing import IO, Any, TextIO
 import pyarrow as pa
 from pyarrow.parquet import ParquetWriter
 
-from cluster.data.files.column_types import IMAGES, ColumnType, merge_types, restore_column
+from cluster.data.files.arrow_rows import build_row_decoder, drop_tool_nulls
+from cluster.data.files.column_types import IMAGES, ColumnType, restore_column
+from cluster.data.files.exact_types import Shape, to_arrow, widen
+from cluster.data.files.jsonl import to_json_line
 from cluster.errors import InvalidInput
 
 BATCH_ROWS = 4096
@@ -25,17 +31,15 @@ def write_parquet(file: IO[bytes], lines: TextIO, known: Mapping[str, ColumnType
     """
     try:
         names, kept = _match_types(lines, known)
-        inferred, mixed = _infer_types(lines, [name for name in names if name not in kept])
+        inferred = _infer_types(lines, [name for name in names if name not in kept])
         kinds = inferred | {name: column.arrow for name, column in kept.items()}
         schema = pa.schema({name: kinds[name] for name in names}, _describe_features(kept))
 
         def to_array(name: str, values: list[Any]) -> Any:
-            if name in kept or name in mixed:
-                array = restore_column(values, kinds[name])
-                if array is None:
-                    raise pa.ArrowInvalid(f"`{name}` has text that UTF-8 cannot encode")
-                return array
-            return pa.array(_without_empty_objects(values), kinds[name])
+            array = restore_column(values, kinds[name])
+            if array is None:
+                raise pa.ArrowInvalid(f"`{name}` has text that UTF-8 cannot encode")
+            return array
 
         with ParquetWriter(file, schema, compression="zstd") as table:
             for rows in _read_batches(lines):
@@ -59,38 +63,33 @@ def _match_types(
         names |= dict.fromkeys(name for row in rows for name in row)
         for name, columns in candidates.items():
             values = [row.get(name) for row in rows]
-            columns[:] = [one for one in columns if restore_column(values, one.arrow) is not None]
+            columns[:] = [one for one in columns if _holds(one, name, values)]
     kept = {name: candidates[name][0] for name in names if candidates.get(name)}
     return list(names), kept
 
 
-def _infer_types(lines: TextIO, names: list[str]) -> tuple[dict[str, Any], set[str]]:
-    """Return the columns' Arrow types, and the columns of mixed types, which are stored as JSON."""
-    kinds = dict.fromkeys(names, pa.null())
-    mixed: set[str] = set()
+def _holds(column: ColumnType, name: str, values: list[Any]) -> bool:
+    """Return whether `values` would be read back unchanged from a column of this type."""
+    array = restore_column(values, column.arrow)
+    if array is None or column is IMAGES:
+        return array is not None
+    decode = build_row_decoder(pa.schema({name: column.arrow}))
+    read = [decode(drop_tool_nulls({name: value}))[name] for value in array.to_pylist()]
+    return to_json_line({name: read}) == to_json_line({name: values})
+
+
+def _infer_types(lines: TextIO, names: list[str]) -> dict[str, Any]:
+    shapes: dict[str, Shape] = dict.fromkeys(names)
     for rows in _read_batches(lines):
-        for name in kinds.keys() - mixed:
-            values = _without_empty_objects([row.get(name) for row in rows])
-            try:
-                kinds[name] = merge_types(kinds[name], pa.array(values).type)
-            except pa.ArrowException:
-                if not hasattr(pa, "json_"):  # before pyarrow 19
-                    raise
-                kinds[name] = pa.json_()
-                mixed.add(name)
-    return kinds, mixed
+        for name in names:
+            shapes[name] = widen(shapes[name], name, (row.get(name) for row in rows))
+    return {name: to_arrow(shape) for name, shape in shapes.items()}
 
 
 def _describe_features(columns: Mapping[str, ColumnType]) -> dict[str, str] | None:
     """Return the metadata from which `datasets` knows images and class labels."""
     features = {name: column.feature for name, column in columns.items() if column.feature}
     return {"huggingface": json.dumps({"info": {"features": features}})} if features else None
-
-
-def _without_empty_objects(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _without_empty_objects(item) for key, item in value.items()} or None
-    return [_without_empty_objects(item) for item in value] if isinstance(value, list) else value
 
 
 def _read_batches(lines: TextIO) -> Iterator[list[dict[str, Any]]]:

@@ -23,8 +23,8 @@ def row_writer(
     """Open a file for JSON lines like `atomic_writer`, and convert it to the format of its name.
 
     Parquet, CSV and TSV need the columns of all rows before the first is written, so the lines are
-    buffered in a temporary file. In Parquet, missing fields become null, as do empty objects, for
-    which Parquet has no type. In CSV, null is an empty cell, and lists and objects are JSON.
+    buffered in a temporary file. In Parquet, a missing column becomes null. In CSV, null is an
+    empty cell, and lists and objects are JSON.
 
     Args:
         path: The output.
