@@ -105,11 +105,28 @@ def test_an_unparsable_row_reports_its_reason_and_does_not_affect_others(file, l
     assert {type(row) for row in (first, *others)} == {Row}
 
 
-def test_a_truncated_gzip_file_yields_its_rows_and_then_an_error():
-    lines = b"".join(b'{"a": %d}\n' % n**2 for n in range(5000))
-    *rows, last = read_rows(save_bytes(gzip.compress(lines)[:-2000], "rows.gz"))
-    assert {type(row) for row in rows} == {Row}
+@pytest.mark.parametrize("suffix", [".gz", ".bz2", ".xz", ".zst"])
+def test_a_truncated_file_yields_its_rows_and_then_an_error(suffix):
+    lines = b"".join(b'{"a": %d}\n' % n**3 for n in range(60_000))
+    *rows, last = read_rows(save_bytes(COMPRESSORS[suffix](lines)[:-2000], f"rows{suffix}"))
+    assert len(rows) > 40_000
+    assert [row.value["a"] for row in rows] == [n**3 for n in range(len(rows))]
     assert "is truncated" in last.reason
+
+
+@pytest.mark.parametrize("suffix", [".gz", ".bz2", ".xz"])
+@pytest.mark.parametrize("n_zeros", [0, 4, 2**17])
+def test_streams_are_read_across_their_padding(suffix, n_zeros):
+    stream = COMPRESSORS[suffix](LINES.encode()) + bytes(n_zeros)
+    assert read_values(save_bytes(stream * 2, f"rows{suffix}")) == ROWS * 2
+
+
+@pytest.mark.parametrize("suffix", [".gz", ".bz2", ".xz", ".zst"])
+def test_a_damaged_second_stream_raises(suffix):
+    stream = COMPRESSORS[suffix](LINES.encode() * 999)
+    with pytest.raises(InvalidInput, match="cannot be read") as raised:
+        read_values(save_bytes(stream + b"?" + stream[1:], f"rows{suffix}"))
+    assert "from its name" not in raised.value.message
 
 
 @pytest.mark.parametrize(
@@ -119,8 +136,9 @@ def test_a_truncated_gzip_file_yields_its_rows_and_then_an_error():
         ("a.xz", lzma.compress(LINES.encode() * 9)[:-30] + b"\1" * 30, "cannot be read"),
         ("a.gz", LINES.encode(), "Not a gzipped file"),
         ("a.zst", LINES.encode(), "remove .zst from its name"),
+        ("a.zst", b"\x28\xb5\x2f\xfd\x00\xa8\x19\x00\x00{}\n", "with `zstd -d --long=31`$"),
     ],
-    ids=["truncated", "damaged", "plain", "plain zstd"],
+    ids=["truncated", "damaged", "plain", "plain zstd", "long window"],
 )
 def test_a_file_that_cannot_be_decompressed_raises(name, data, message):
     with pytest.raises(InvalidInput, match=message):
@@ -224,20 +242,17 @@ def test_non_ascii_text_is_escaped_only_if_utf_8_cannot_encode_it(name, decompre
     assert decompress(data).decode() == '{"a": "é"}\n{"a": "\\ud800"}\n'
 
 
-def test_parquet_stores_missing_fields_and_empty_objects_as_null(monkeypatch):
+def test_parquet_stores_a_missing_column_as_null(monkeypatch):
     monkeypatch.setattr(parquet_writer, "BATCH_ROWS", 1)  # the schemas of all batches are merged
     rows = [{"a": [{}, {"low": -1.0}]}, {"a": [None], "b": {}}]
     assert write_rows(rows, "a.parquet").read_bytes() == write_rows(rows, "b.parquet").read_bytes()
-    assert read_values("a.parquet") == [
-        {"a": [None, {"low": -1}], "b": None},
-        {"a": [None], "b": None},
-    ]
+    assert read_values("a.parquet") == [rows[0] | {"b": None}, rows[1]]
 
 
 FAILING_WRITES = [
     ("out.jsonl", {(1, 2): "no JSON"}, TypeError, "keys must be"),
     ("out.parquet", {(1, 2): "no JSON"}, TypeError, "keys must be"),
-    ("out.parquet", "\ud800", InvalidInput, "surrogates not allowed"),
+    ("out.parquet", "\ud800", InvalidInput, "UTF-8 cannot encode"),
 ]
 
 

@@ -11,8 +11,6 @@ continues across files.
 from __future__ import annotations
 
 import json
-import lzma
-import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from pathlib import Path
@@ -21,7 +19,7 @@ from typing import Any, TextIO
 from cluster.data.files.arrow_rows import ARROW_STREAM, PARQUET, drop_tool_nulls, read_batches
 from cluster.data.files.csv_rows import find_header, read_table
 from cluster.data.files.csv_titles import MAX_HEADER_LINE
-from cluster.data.files.decoding import DECOMPRESSORS, decode, decompress
+from cluster.data.files.decoding import DECOMPRESSORS, READ_ERRORS, decode, decompress
 from cluster.data.files.input_files import InputFile, find_input
 from cluster.data.files.json_rows import (
     parse_raw,
@@ -139,18 +137,10 @@ def _named_rows(
             for position, raw in _split_log_lines(_file_rows(file)):
                 empty = False
                 yield file.name, (position, raw, file.folder)
-        except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
-            raise _make_read_error(file.name, error) from error
+        except READ_ERRORS as error:
+            raise InvalidInput(f"{file.name} cannot be read: {error}") from error
     if empty:
         raise InvalidInput(f"{source} has no rows")
-
-
-def _make_read_error(name: str, error: Exception) -> InvalidInput:
-    message = f"{name} cannot be read: {error}"
-    suffix = Path(name).suffix
-    if suffix.lower() in DECOMPRESSORS and not isinstance(error, EOFError):
-        message += f". If it is not compressed that way, remove {suffix} from its name"
-    return InvalidInput(message)
 
 
 def _split_log_lines(rows: Iterable[FileRow]) -> Iterator[FileRow]:
