@@ -290,7 +290,7 @@ def test_a_csv_output_is_a_table_that_pandas_and_the_reader_read(name):
     assert table.rewards[1] == "[1.5, null]"
     assert read_values(path) == [
         {"response": text, "reward": "0.1", "rewards": None},
-        {"response": None, "reward": None, "rewards": "[1.5, null]"},
+        {"response": "", "reward": None, "rewards": "[1.5, null]"},
     ]
 
 
@@ -357,3 +357,20 @@ def test_a_title_with_a_comma_may_be_as_wide_as_the_table():
 def test_a_title_above_unknown_column_names_is_suggested_as_the_cause():
     first, _ = read_rows(save_bytes(b"Run 7\nq,a\nHi,Yes\n", "rows.csv"))
     assert first.reason.endswith("delete the first line if it is a title")
+
+
+@pytest.mark.parametrize(
+    ("table", "empty"),
+    [
+        ("prompt,response,note\nHi,,", ["response"]),
+        ("prompt,Completion,prediction\nHi,,12", ["Completion"]),
+        ("prompt,chosen,rejected\nHi,Yes,", ["rejected"]),
+        ("prompt,response,chosen,rejected\nHi,,,", ["response"]),
+        ("prompt,response,chosen,rejected\nHi,,Yes,No", []),
+        ("prompt,response,completion\nHi,,Yes", []),
+        ("prompt,response,answer\nHi,Yes,", []),
+    ],
+)
+def test_an_empty_response_in_csv_is_text_unless_another_column_has_it(table, empty):
+    [row] = read_values(save_bytes(table.encode(), "rows.csv"))
+    assert [name for name, cell in row.items() if cell == ""] == empty

@@ -14,6 +14,7 @@ from cluster.data.files.csv_titles import (
     find_header_below_title,
 )
 from cluster.data.files.decoding import DECOMPRESSORS, reject_bad_bytes
+from cluster.data.files.empty_responses import restore_empty_response
 from cluster.data.files.jsonl import BrokenRow, FileRow
 from cluster.errors import InvalidInput
 
@@ -55,12 +56,12 @@ def _detect_delimiter(name: str, header: str) -> str:
     delimiter = max(DELIMITERS, key=header.count)
     cells = [cell.strip("\"' ") for cell in header.split(delimiter)]
     has_names = len(cells) > 1 and all(len(cell) <= _MAX_COLUMN_NAME_CHARS for cell in cells)
-    is_table = name.endswith(_TABLE_SUFFIXES)
+    is_table = name.lower().endswith(_TABLE_SUFFIXES)
     return delimiter if is_table or (has_names and not header.startswith("{")) else ""
 
 
 def read_table(name: str, lines: Iterable[str], header: Header) -> Iterator[FileRow]:
-    """Yield the rows of a CSV file. An empty cell is null."""
+    """Yield the rows of a CSV file. An empty cell is null, or an empty response."""
     # A title's lines are emptied, so that the others keep their numbers.
     text = (line if n >= header.line else "" for n, line in enumerate(_undo_crlf(lines), 1))
     spaced = header.text.count(f"{header.delimiter} ") == header.text.count(header.delimiter)
@@ -112,10 +113,8 @@ def _parse_csv(name: str, text: Iterable[str], delimiter: str, spaced: bool) -> 
             elif damage := _detect_excel_damage(header, cells):
                 yield position, BrokenRow(0, delimiter.join(cells), damage)
             else:
-                yield (
-                    position,
-                    {key: cell or None for key, cell in zip(header, cells, strict=False)},
-                )
+                row = {key: cell or None for key, cell in zip(header, cells, strict=False)}
+                yield position, restore_empty_response(row)
     except csv.Error as error:
         raise InvalidInput(
             f"cannot parse {name} as CSV, starting at line {line + 1}: {error}; save the file with "
