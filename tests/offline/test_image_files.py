@@ -73,7 +73,10 @@ def test_relative_paths_are_scored_and_hold_in_another_folder(command, model, fo
     parts = [{"type": "image_url", "image_url": {"url": "red.png"}}]
     parts = [{"type": "text", "text": "See "}, *parts, {"type": "text", "text": " Which?"}]
     in_message = ROW | {"prompt": [{"role": "user", "content": parts}], "figure": None}
-    write("data/rows.jsonl", ROW | {"figure": "red.png"}, ROW | {"figure": "blue.png"}, in_message)
+    Path("figures").mkdir()
+    Path("blue.png").rename("figures/blue.png")
+    rows = [ROW | {"figure": name} for name in ("red.png", "figures/blue.png")]
+    write("data/rows.jsonl", *rows, in_message)
     options = ["--model", model, "--images", "--dtype", "float32", "--columns", "images=figure"]
 
     done = run(*command.split(), *options)
@@ -86,8 +89,29 @@ def test_relative_paths_are_scored_and_hold_in_another_folder(command, model, fo
     monkeypatch.chdir("out")
     run("pairs", "scored.jsonl", "pairs.jsonl")
 
-    paths = [[str(folders / name)] for name in ("data/red.png", "blue.png", "data/red.png")]
+    paths = [[str(folders / name)] for name in ("data/red.png", "figures/blue.png", "data/red.png")]
     assert [pair["images"] for pair in read("pairs.jsonl")] == paths
+
+
+@pytest.mark.parametrize(
+    ("own", "path", "found"),
+    [
+        ("red.png", "blue.png", "data/blue.png"),
+        ("images/red.png", "images/blue.png", "data/images/blue.png"),
+        ("images/1/a.png", "images/2/a.png", "data/images/2/a.png"),
+        ("images/red.png", "blue.png", "blue.png"),
+    ],
+)
+def test_a_namesake_does_not_replace_an_image_that_a_file_lacks(folders, own, path, found):
+    Path("data/red.png").unlink()
+    for name in (Path("data", own), Path(path)):
+        name.parent.mkdir(parents=True, exist_ok=True)
+        name.touch()
+    write("data/rows.jsonl", ROW | {"image": path, "rewards": [1, 0]})
+
+    run("pairs", "data/rows.jsonl", "pairs.jsonl")
+
+    assert read("pairs.jsonl")[0]["images"] == [str(folders / found)]
 
 
 @pytest.mark.thorough

@@ -1,14 +1,18 @@
 """Makes the relative image paths of a row absolute, so that they hold wherever it is written.
 
-A path is looked up beside the row's file, as LLaMA-Factory does, and then in the working folder, as
-ms-swift does. One that names no file stays as it is.
+A path is looked up beside the row's file, as LLaMA-Factory does. The working folder, which ms-swift
+uses, counts only if the file has no images of its own there, so that a namesake never replaces a
+missing image. A path that names no file in either place stays as it is.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from cluster.data.fields import normalize_name
@@ -17,6 +21,7 @@ from cluster.data.files.jsonl import Row, to_json_line
 from cluster.data.results import catch_invalid
 from cluster.data.serialized import deserialize
 
+IMAGE_FILE = re.compile(r"(?i)\.(?:png|jpe?g|webp|gif|bmp|tiff?)$")
 _IMAGE_PARTS = ("image", "image_url", "input_image")
 _PATH_KEYS = ("image", "image_url", "url", "path")
 
@@ -61,5 +66,24 @@ def locate_images(source: Any, folder: str) -> Any:
     path = source.removeprefix("file://")
     if os.path.isabs(path):
         return source
-    found = next(filter(os.path.isfile, (os.path.join(folder, path), path)), None)
-    return source if found is None else os.path.join(os.getcwd(), found)
+    beside = os.path.join(os.getcwd(), folder, path)
+    if os.path.isfile(beside):
+        return beside
+    if not os.path.isfile(path):
+        return source
+    return beside if _has_own_images(folder, path) else os.path.join(os.getcwd(), path)
+
+
+def _has_own_images(folder: str, path: str) -> bool:
+    """Return whether `folder` has the subfolder with which `path` starts, or else any image."""
+    place = Path(folder)
+    for part in Path(path).parent.parts:
+        place /= part
+        if part != "..":
+            return place.is_dir()
+    return place.is_dir() and _contains_images(place.absolute(), place.stat().st_mtime_ns)
+
+
+@lru_cache(maxsize=64)
+def _contains_images(folder: Path, _changed_at: int) -> bool:
+    return any(IMAGE_FILE.search(name) for name in os.listdir(folder))
