@@ -137,7 +137,8 @@ def sft_chat(picked: Picked) -> dict[str, Any]:
     Returns:
         A row with `messages` (the prompt's, then the response's), `loss_mask`, the raw `reward`,
         `line` (the line number in the input) and `index` (the response's position in that row),
-        and `group` (the group id) if groups span rows.
+        and `group` (the group id) if groups span rows. It has `tools` and `chat_template_kwargs` if
+        the prompt does.
         `loss_mask` has one number per message: 1 for the response's assistant messages, whose
         content and end-of-turn token are trained on, and 0 for all others.
     """
@@ -147,6 +148,7 @@ def sft_chat(picked: Picked) -> dict[str, Any]:
         "messages": [*group.prompt, *response.messages],
         "loss_mask": [0] * len(group.prompt)
         + [int(message["role"] == "assistant") for message in response.messages],
+        **group.template_columns,
         **_origin(picked),
     }
 
@@ -156,6 +158,7 @@ def sft_completion(picked: Picked) -> dict[str, Any]:
     return {
         "prompt": list(picked.group.prompt),
         "completion": list(picked.response.messages),
+        **picked.group.template_columns,
         **_origin(picked),
     }
 

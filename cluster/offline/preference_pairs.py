@@ -95,6 +95,7 @@ def dpo_row(pair: Preference) -> dict[str, Any]:
         "prompt": list(pair.group.prompt),
         "chosen": list(pair.chosen.messages),
         "rejected": list(pair.rejected.messages),
+        **pair.group.template_columns,
         "margin": pair.margin,
     }
 

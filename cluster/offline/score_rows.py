@@ -9,6 +9,7 @@ from typing import Any
 
 from cluster.config import TransformConfig
 from cluster.data.files.columns import Columns
+from cluster.data.files.cut_off_marks import with_marks
 from cluster.data.files.formats import (
     REWARD_COLUMNS,
     RowQuery,
@@ -26,9 +27,9 @@ from cluster.data.files.row_reports import (
 )
 from cluster.data.files.saved_tools import call_queries
 from cluster.data.files.scored_columns import with_record
-from cluster.data.files.unread_columns import reject_unread_columns
 from cluster.data.group_ids import GroupId, read_group_id
 from cluster.data.results import catch_invalid
+from cluster.data.trainer_values import STEP, add_trainer_values
 from cluster.data.transforms import record
 from cluster.errors import InvalidInput, RewardError
 from cluster.offline.adjacent_groups import join_groups
@@ -89,6 +90,8 @@ def score_rows(
     sends_groups: bool = False,
     named: Sequence[str] = (),
     has_model: bool = False,
+    sends_marks: bool = False,
+    step: int | None = None,
 ) -> Iterator[ScoredRow]:
     """Yield every row once, in order, with either its rewards or an `error`.
 
@@ -111,17 +114,30 @@ def score_rows(
             neighbouring rows with the same id in `groups`.
         named: The fields that the service's settings name; see `row_fields`.
         has_model: Whether a model or judge scores, which must not miss an image or options.
+        sends_marks: Whether `score` has rules or functions, which read the mark of a cut-off
+            response as the field `finish_reason`.
+        step: The training step, for the functions that name it.
     """
     pending: list[tuple[Row | BrokenRow, RowQuery | RewardError]] = []
     references: set[str] = set()
     n_conversations = 0
     ids: list[GroupId] = []
-    parse = partial(
-        parse_row, columns=columns, groups=groups, has_model=has_model, sent=(*fields, *named)
-    )
+
+    def parse(row: Mapping[str, Any]) -> RowQuery:
+        query = parse_row(row, columns, groups, has_model, (*fields, *named))
+        if sends_marks:
+            query.parts.get_cut_off()
+        return query
+
+    def list_fields(row: Row, query: RowQuery) -> list[Mapping[str, Any]]:
+        values = read_named_fields(row.value, named, query.fields, columns)
+        values |= read_columns(row.value, fields)
+        shared = add_trainer_values(values, {} if step is None else {STEP: step})
+        cut_off = query.parts.get_cut_off() if sends_marks else ()
+        return with_marks([shared] * len(query.conversations), cut_off)
 
     def flush() -> Iterator[ScoredRow]:
-        return _score_window(pending, score, columns, fields, named, references, transforms, ids)
+        return _score_window(pending, score, columns, list_fields, references, transforms, ids)
 
     for members in join_groups(rows, groups if sends_groups else None):
         for row in members:
@@ -158,10 +174,7 @@ def parse_row(
     """Return a row's conversations, or raise InvalidInput. `sent` names its fields."""
     if groups is not None:
         read_group_id(row, groups)
-    query = ask_of(row, columns)
-    if has_model:
-        reject_unread_columns(row, columns, sent)
-    return query
+    return ask_of(row, columns, has_model, sent)
 
 
 def _reject_reference(
@@ -180,8 +193,7 @@ def _score_window(
     pending: Sequence[tuple[Row | BrokenRow, RowQuery | RewardError]],
     score: Callable[..., Sequence[Score | RewardError]],
     columns: Columns | None,
-    fields: Sequence[str],
-    named: Sequence[str],
+    list_fields: Callable[[Row, RowQuery], list[Mapping[str, Any]]],
     references: set[str],
     transforms: Sequence[TransformConfig],
     ids: Sequence[GroupId],
@@ -199,14 +211,14 @@ def _score_window(
     if ids:
         sent = [id_ for id_, q in zip(ids, queries, strict=True) if q for _ in q.conversations]
         score = partial(score, groups=sent)
-    if fields or named:
-        rows: list[dict[str, Any]] = []
-        for row, query in pending:
-            if isinstance(row, Row) and isinstance(query, RowQuery):
-                values = read_named_fields(row.value, named, query.fields, columns)
-                values |= read_columns(row.value, fields)
-                rows += [values] * len(query.conversations)
-        score = partial(score, fields=rows)
+    fields = [
+        each
+        for row, query in pending
+        if isinstance(row, Row) and isinstance(query, RowQuery)
+        for each in list_fields(row, query)
+    ]
+    if any(fields):
+        score = partial(score, fields=fields)
     for (row, query), results in zip(pending, call_queries(queries, score), strict=True):
         if isinstance(row, BrokenRow) or isinstance(query, RewardError):
             assert isinstance(query, RewardError)

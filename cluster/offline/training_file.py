@@ -1,17 +1,19 @@
-"""Writes training rows, all in TRL's vision form if one of them has an image.
+"""Writes training rows in the form that TRL's trainers read.
 
-TRL decides by a dataset's first row whether it has images, and then needs the column in every row.
+TRL needs `images`, `tools` and `chat_template_kwargs` in every row if one has them, and decides by
+the first row whether a dataset has images. So all rows first go to a temporary file.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import json
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from cluster.data.files.jsonl import STDIO, Row, to_json_line
-from cluster.data.files.reader import read_rows
+from cluster.data.files.jsonl import STDIO, to_json_line
 from cluster.data.files.row_output import row_writer
 from cluster.data.files.training_images import has_images, to_vision_row
 
@@ -19,24 +21,32 @@ from cluster.data.files.training_images import has_images, to_vision_row
 @contextmanager
 def training_writer(out: Path) -> Iterator[Callable[[Mapping[str, Any]], None]]:
     """Yield a function that writes a row. `out` is replaced only if the block has no error."""
-    n_text_rows = 0
-    is_vision = False
+    parts: set[str] = set()
 
     def write(row: Mapping[str, Any]) -> None:
-        nonlocal n_text_rows, is_vision
-        is_vision = is_vision or has_images(row)
-        n_text_rows += not is_vision
-        sink.write(to_json_line(to_vision_row(row) if is_vision else row))
+        parts.update(row.keys() & {"tools", "chat_template_kwargs"})
+        if has_images(row):
+            parts.add("images")
+        lines.write(to_json_line(row))
 
-    with row_writer(out) as sink:
+    is_stream = out == STDIO or (out.exists() and not out.is_file())
+    folder = None if is_stream else out.resolve().parent
+    with (
+        row_writer(out) as sink,
+        tempfile.TemporaryFile("w+", encoding="utf-8", dir=folder) as lines,
+    ):
         yield write
-    if is_vision and n_text_rows and out != STDIO and out.is_file():
-        _convert_first_rows(out, n_text_rows)
+        lines.seek(0)
+        for line in lines:
+            sink.write(to_json_line(_complete(json.loads(line), parts)) if parts else line)
 
 
-def _convert_first_rows(path: Path, n_rows: int) -> None:
-    """Rewrite the file. Holding rows back instead would cost every dataset without images."""
-    with row_writer(path) as sink:
-        for i, row in enumerate(read_rows(path)):
-            assert isinstance(row, Row)
-            sink.write(to_json_line(to_vision_row(row.value) if i < n_rows else row.value))
+def _complete(row: dict[str, Any], parts: Collection[str]) -> dict[str, Any]:
+    if "tools" in parts:
+        # As text, because `datasets` changes the numbers and the order of keys in objects.
+        tools = row.get("tools")
+        is_text = tools is None or isinstance(tools, str)
+        row["tools"] = tools if is_text else json.dumps(tools, ensure_ascii=False)
+    if "chat_template_kwargs" in parts:
+        row.setdefault("chat_template_kwargs", {})
+    return to_vision_row(row) if "images" in parts else row

@@ -43,6 +43,23 @@ def test_a_prompt_that_ends_with_a_response_is_rejected(tmp_path):
     assert "`prompt` already ends with an assistant message" in answered.error.message
 
 
+@pytest.mark.parametrize(
+    "part",
+    [
+        {"tools": [{"type": "function", "function": {"name": "wait"}}]},
+        {"chat_template_kwargs": {"enable_thinking": False}},
+        {"choices": ["Paris", "Rome"]},
+        {"image_path": "a.png"},
+    ],
+)
+def test_a_prompt_with_a_part_that_no_policy_would_get_is_rejected_by_name(tmp_path, part):
+    [name] = part
+    rows = [{"prompt": "Hi"} | part, {"prompt": "Hi", name: None}]
+    rejected, plain = read_prompts(write_lines(tmp_path / "in.jsonl", rows))
+    assert f"`{name}`" in rejected.error.message
+    assert plain.messages == (USER,)
+
+
 FAILED = {"line": 1, "item": None, "code": "too_long", "message": "too long"}
 INVALID_ROWS = [
     ({"responses": ["a"], "rewards": [1]}, None, "`prompt` is missing"),

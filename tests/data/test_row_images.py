@@ -7,7 +7,6 @@ import pytest
 
 from cluster.data.conversation import check_messages
 from cluster.data.files.formats import ask_of, parse_prompt
-from cluster.data.files.unread_columns import reject_unread_columns
 from cluster.data.image_places import mark_images
 from cluster.data.images import unwrap_source
 from cluster.data.media import list_images
@@ -123,7 +122,7 @@ def test_the_rejected_side_of_an_ms_swift_pair_can_have_its_own_images():
 )
 def test_a_row_without_images_is_text(cell):
     assert ask_of({**ROW, "images": cell}) == ask_of(ROW)
-    assert reject_unread_columns({**ROW, "image_url": cell, "options": cell}, None) is None
+    assert ask_of({**ROW, "image_url": cell, "options": cell}, has_model=True).conversations
 
 
 @pytest.mark.parametrize(
@@ -149,14 +148,22 @@ def test_images_that_do_not_fit_are_refused(cells, message):
         ({"image_1": {"bytes": PNG}}, "--columns images=image_1"),
         ({"image_url": [None, {"src": "a.png"}]}, "--columns images=image_url"),
         ({"images": ["a"], "image_2": "b"}, "one list in `images`"),
-        ({"options": "['Red', 'Blue']"}, "add it to the prompt, .* --columns options="),
+        ({"options": "['Red', 'Blue']"}, "add the options to the prompt, .* --columns options="),
         ({"options": {"A": "Red"}}, "--columns options="),
         ({"choices": ["Red", "Blue"]}, "--columns choices="),
+        ({"choices": ["yes", "no"], "response": "B"}, "--columns choices="),
+        ({"A": "Red", "B": "Blue", "C": None}, "--columns A="),
+        ({"option_a": "Red", "option_b": "Blue"}, "--columns option_a="),
+        ({"image_path": "figures/0001"}, "--columns images=image_path"),
+        ({"image_url": "example.com/a.png"}, "--columns images=image_url"),
+        ({"file_name": "0001.JPG"}, "--columns images=file_name"),
+        ({"file_name": "0001.wav"}, "may hold audio.* --columns file_name="),
+        ({"video_path": "clips/1"}, "may hold video.* --columns video_path="),
     ],
 )
 def test_a_column_that_a_model_would_miss_is_refused(cells, remedy):
     with pytest.raises(InvalidInput, match=remedy):
-        reject_unread_columns(ROW | cells, None)
+        ask_of(ROW | cells, has_model=True)
 
 
 @pytest.mark.parametrize(
@@ -171,10 +178,18 @@ def test_a_column_that_a_model_would_miss_is_refused(cells, remedy):
         ({"prompt": "Which?\nA. Red\nB. Blue", "options": ["Red", "Blue"]}, {}, ()),
         ({"options": {"temperature": 0.7}}, {}, ()),
         ({"options": ["Red", "Blue"]}, {}, ["options"]),
+        ({"options": {"reasoning_effort": "high", "stop": "END"}}, {}, ()),
+        ({"choices": ["Yes", "No"]}, {}, ()),
+        ({"image_url": "python:3.11-slim"}, {}, ()),
+        ({"image_url": "ghcr.io/org/sandbox"}, {}, ()),
+        ({"image_url": "localhost:5000/swe/django__django-1:latest"}, {}, ()),
+        ({"file_name": "main.py", "A": "a note"}, {}, ()),
+        ({"prompt": "Red or blue?", "A": "Red", "B": "Blue"}, {}, ()),
+        ({"A": "Red", "B": "Blue", "C": "Green"}, {"A": ""}, ()),
     ],
 )
 def test_a_column_that_is_read_ignored_or_empty_is_accepted(cells, columns, sent):
-    assert reject_unread_columns(ROW | cells, columns, sent) is None
+    assert ask_of(ROW | cells, columns, has_model=True, sent=sent).conversations
 
 
 @pytest.mark.parametrize(
@@ -193,9 +208,9 @@ def test_a_column_that_is_read_ignored_or_empty_is_accepted(cells, columns, sent
 def test_a_prompt_may_lay_out_its_options_differently(options):
     row = {"prompt": "Which?\nA. dark red\nB. blue", "response": "B", "options": options}
 
-    assert reject_unread_columns(row, None) is None
+    assert ask_of(row, has_model=True).conversations
     with pytest.raises(InvalidInput, match="--columns options="):
-        reject_unread_columns(row | {"prompt": "Which?\nA. dark red\nB. green"}, None)
+        ask_of(row | {"prompt": "Which?\nA. dark red\nB. green"}, has_model=True)
 
 
 @pytest.mark.parametrize(
@@ -213,8 +228,8 @@ def test_the_pieces_of_an_option_in_the_question_are_not_the_option(question, op
     row = {"prompt": question, "response": "B", "options": options}
 
     with pytest.raises(InvalidInput, match="--columns options="):
-        reject_unread_columns(row, None)
-    assert reject_unread_columns(row | {"prompt": f"{question} {options}"}, None) is None
+        ask_of(row, has_model=True)
+    assert ask_of(row | {"prompt": f"{question} {options}"}, has_model=True).conversations
 
 
 @pytest.mark.parametrize(
@@ -223,9 +238,9 @@ def test_the_pieces_of_an_option_in_the_question_are_not_the_option(question, op
 def test_options_that_are_all_scored_as_responses_need_not_be_in_the_prompt(cells):
     row = {"prompt": "The sky is", "choices": ["red", "blue"], **cells}
 
-    assert reject_unread_columns(row, None) is None
+    assert ask_of(row, has_model=True).conversations
     with pytest.raises(InvalidInput, match="--columns choices="):
-        reject_unread_columns(row | {"choices": ["red", "blue", "green"]}, None)
+        ask_of(row | {"choices": ["red", "blue", "green"]}, has_model=True)
 
 
 @pytest.mark.parametrize("name", ["question", "problem"])

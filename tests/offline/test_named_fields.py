@@ -8,8 +8,9 @@ from support.http_server import listening
 from cluster import evaluate, score_file
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
 from cluster.config.loader import parse_config
+from cluster.data.trainer_values import STEP, TRAINER_FIELD
 from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.errors import InvalidInput
+from cluster.errors import ConfigError, InvalidInput
 from cluster.evaluation.models import service
 from cluster.offline.second_opinion import rescore_file
 from cluster.rewards.plan import RewardPlan
@@ -95,3 +96,41 @@ def test_recorded_fields_take_precedence_over_columns(scorer, url, save, tmp_pat
     rescore_file(save(ROW | recorded), tmp_path / "out", url=url)
 
     assert scorer.rows[-1] == [SENT | {"answer": "recorded"}]
+
+
+CUT_OFF = {"finish_reason": "length"}
+
+
+@pytest.mark.parametrize("command", [score_file, rescore_file])
+@pytest.mark.parametrize(
+    "marks",
+    [
+        {"finish_reason": ["length", "stop"]},
+        {"truncated": [True, False]},
+        {"responses": [{"text": "It is", "stop_reason": "max_tokens"}, "12"]},
+    ],
+)
+def test_a_cut_off_response_is_sent_with_its_mark(scorer, url, save, tmp_path, command, marks):
+    source = save({"prompt": "7 + 5?", "responses": ["It is", "12"], "rewards": [1, 1]} | marks)
+
+    command(source, tmp_path / "out", url=url)
+
+    assert scorer.rows[-1] == [CUT_OFF, {}]
+
+
+def test_each_response_gets_its_own_reason(scorer, url, save, tmp_path):
+    source = save({"prompt": "Hi", "responses": ["a", "b"], "finish_reason": ["abort", "stop"]})
+
+    score_file(source, tmp_path / "out", url=url, fields=["finish_reason"])
+
+    assert scorer.rows[-1] == [{"finish_reason": "abort"}, {"finish_reason": "stop"}]
+
+
+def test_a_step_is_sent_with_every_response_and_needs_a_service(scorer, url, save, tmp_path):
+    source = save({"prompt": "Hi", "responses": ["a", "b"]})
+
+    score_file(source, tmp_path / "out", url=url, step=0)
+
+    assert scorer.rows[-1] == [{TRAINER_FIELD: {STEP: 0}}] * 2
+    with pytest.raises(ConfigError, match="remove --step"):
+        score_file(source, tmp_path / "out", step=0)

@@ -271,6 +271,9 @@ REASONS = ["stop", "length", None]
         {"stop_reason": ["end_turn", "max_tokens", 128009]},
         {"is_truncated": [False, True, False]},
         {"is_truncated": [0, 1, 0]},
+        {"truncated": [False, True, False]},
+        {"status": ["completed", "truncated", "completed"]},
+        {"done_reason": REASONS},
         {"fields": [{"finish_reason": reason} for reason in REASONS]},
         {"responses": ["worst", {"text": "fragment", "finish_reason": "length"}, "best"]},
         {"responses": ["worst", [make_cut_off_turn()], "best"]},
@@ -311,3 +314,44 @@ def test_a_file_of_only_cut_off_responses_says_why_nothing_was_written():
     done = run("pairs out", [annotated([0, 1]) | {"finish_reason": "length"}])
     assert done.exit_code == 2
     assert "1 short, 0 invalid; left out 2 cut-off responses" in done.stderr
+    assert "pass --columns finish_reason=" in done.stderr
+
+
+def test_the_field_finish_reason_names_or_ignores_the_marks():
+    rows = [annotated([0, 9, 5]) | {"finish_reasons": REASONS, "why": ["stop", "stop", "length"]}]
+    named = printed("select --top-k 3 --columns finish_reason=why", rows)
+    assert [row["index"] for row in named] == [1, 0]
+    assert len(printed("select --top-k 3 --columns finish_reason=", rows)) == 3
+
+
+TOOLS = [{"type": "function", "function": {"name": "wait", "description": "Waits."}}]
+NO_THINKING = {"enable_thinking": False}
+
+
+@pytest.mark.parametrize("command", ["select", "select --form completion", "pairs"])
+def test_every_row_has_tools_and_variables_if_one_does(command):
+    row = annotated([0, 1])
+    found = printed(command, [row, row | {"tools": TOOLS, "chat_template_kwargs": NO_THINKING}])
+    assert [each["tools"] for each in found] == [None, json.dumps(TOOLS)]
+    assert [each["chat_template_kwargs"] for each in found] == [{}, NO_THINKING]
+
+
+@pytest.mark.parametrize(
+    "sample",
+    [
+        {"messages": [USER, BEST], "tools": TOOLS},
+        {"prompt": [USER], "completion": [BEST], "tool_defs": [TOOLS[0]["function"]]},
+    ],
+)
+def test_rollouts_keep_their_tools_and_need_the_same_ones_in_a_group(sample):
+    rows = [sample | {"id": 0, "reward": 0}, {"messages": [USER, WORST], "id": 0, "reward": 1}]
+    done = run("select - --groups id", rows)
+    assert json.loads(json.loads(done.stdout)["tools"]) == TOOLS
+    assert "as line 1, but other `tools`" in done.stderr
+
+
+@pytest.mark.parametrize("command", ["select", "pairs"])
+def test_options_that_the_prompt_lacks_are_refused_unless_they_are_ignored(command):
+    rows = [annotated([0, 1], "AB", "Capital of Italy?") | {"choices": ["Paris", "Rome"]}]
+    assert "`choices` may belong to the question" in run(f"{command} -", rows).stderr
+    assert len(printed(f"{command} --columns choices=", rows)) == 1

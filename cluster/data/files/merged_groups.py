@@ -14,12 +14,12 @@ from pathlib import Path
 
 from cluster.data.conversation import Reader
 from cluster.data.files.columns import CONTEXT_COLUMNS, REASONING_COLUMNS, Columns, column
-from cluster.data.files.cut_off_marks import find_cut_off
 from cluster.data.files.formats import ask_of
 from cluster.data.files.groups import (
     Reject,
     Response,
     ResponseGroup,
+    build_group,
     check_reward,
     parse_group,
     parse_rows,
@@ -28,9 +28,7 @@ from cluster.data.files.groups import (
 from cluster.data.files.jsonl import Row
 from cluster.data.files.scored_columns import find_scored_columns
 from cluster.data.files.training_images import place_images
-from cluster.data.files.unread_columns import reject_unread_images
 from cluster.data.group_ids import GroupId, count_opening, read_group_id
-from cluster.data.media import list_images
 from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools
 
@@ -68,16 +66,25 @@ def read_merged_groups(
         part = _parse_part(row, component, columns)
         parts = parts_by_id.setdefault(read_group_id(row.value, groups), [])
         first = parts[0].group if parts else part.group
-        if first.prompt != part.group.prompt:
+        if difference := _name_difference(first, part.group):
             raise InvalidInput(
-                f"the row has the same `{groups}` as line {first.number}, but another prompt; give "
+                f"the row has the same `{groups}` as line {first.number}, but {difference}; give "
                 "each prompt its own group id"
             )
-        shared = replace(part.group, prompt=first.prompt)  # One copy of its images is held.
+        # One copy of its images and tools is held.
+        shared = replace(part.group, prompt=first.prompt, tools=first.tools)
         parts.append(replace(part, group=shared))
 
     yield from filter(None, parse_rows(source, collect))
     yield from starmap(_merge, parts_by_id.items())
+
+
+def _name_difference(first: ResponseGroup, other: ResponseGroup) -> str:
+    if first.prompt != other.prompt:
+        return "another prompt"
+    if first.tools != other.tools:
+        return "other `tools`"
+    return "other `chat_template_kwargs`" if first.template_kwargs != other.template_kwargs else ""
 
 
 def _parse_part(row: Row, component: str | None, columns: Columns | None) -> _Part:
@@ -86,7 +93,7 @@ def _parse_part(row: Row, component: str | None, columns: Columns | None) -> _Pa
         with suppress(ValueError):
             reward = float(reward)
     named = {**_IGNORED_COLUMNS, **find_scored_columns(row.value, None, columns)}
-    if reward is None or (query := ask_of(row.value, named)).keys != ("reward",):
+    if reward is None or (query := ask_of(row.value, named, has_model=True)).keys != ("reward",):
         return _Part(parse_group(row, component, columns), False)
     if query.column != "messages":
         listed = replace(row, value=row.value | {"rewards": [reward]})
@@ -98,11 +105,10 @@ def _parse_part(row: Row, component: str | None, columns: Columns | None) -> _Pa
     if component is not None:
         reward = read_rewards(row.value, component)[0]
     start = count_opening(messages)
-    reject_unread_images(row.value, named, len(list_images(messages)))
     placed = place_images(messages, row.folder)
-    is_cut_off = 0 in find_cut_off(row.value, query.conversations, named)
+    is_cut_off = 0 in query.parts.get_cut_off()
     response = Response(0, placed[start:], check_reward(reward, 0), is_cut_off=is_cut_off)
-    return _Part(ResponseGroup(row.number, placed[:start], (response,)), True)
+    return _Part(build_group(row.number, placed[:start], [response], query.parts), True)
 
 
 def _merge(group_id: GroupId, parts: list[_Part]) -> ResponseGroup:
@@ -113,10 +119,10 @@ def _merge(group_id: GroupId, parts: list[_Part]) -> ResponseGroup:
         for one in p.group.responses
     ]
     n_shared = _count_history(responses) if all(part.is_whole_chat for part in parts) else 0
-    return ResponseGroup(
-        first.number,
-        first.prompt + responses[0].messages[:n_shared],
-        tuple(replace(one, messages=one.messages[n_shared:]) for one in responses),
+    return replace(
+        first,
+        prompt=first.prompt + responses[0].messages[:n_shared],
+        responses=tuple(replace(one, messages=one.messages[n_shared:]) for one in responses),
     )
 
 

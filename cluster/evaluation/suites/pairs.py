@@ -15,7 +15,6 @@ from cluster.data.files.columns import Columns
 from cluster.data.files.formats import ask_of
 from cluster.data.files.image_paths import with_absolute_paths
 from cluster.data.files.jsonl import Row
-from cluster.data.files.unread_columns import reject_unread_columns
 from cluster.data.media import contains_media
 from cluster.errors import InvalidInput
 from cluster.evaluation.row_parsing import build_pair_item, parse_pair
@@ -59,4 +58,4 @@ class Pairs(Suite):
         return build_pair_item(sourced, row, subset, pair)
 
     def check_unread(self, row: Row, sent: Sequence[str]) -> None:
-        reject_unread_columns(row.value, self._columns, sent)
+        ask_of(row.value, self._columns, has_model=True, sent=sent)

@@ -35,6 +35,6 @@ def make_missing_step_error(call: str) -> IncompleteInput:
     """Return the error for a function that requires a step, in a call without one."""
     return IncompleteInput(
         f"{call} requires `step`, but the caller sent no training step; pass `step=N` to `score`, "
-        '`"step": N` over HTTP or a column `step` in `fields` (`--field step` on the command '
-        "line), or give the parameter a default"
+        '`"step": N` over HTTP or `--step N` on the command line, send a column `step` in '
+        "`fields`, or give the parameter a default"
     )
