@@ -74,4 +74,5 @@ def _format_row(name: str, result: dict[str, Any]) -> str:
             f"{each['largest_difference']:.2g}",
         ]
         cells.append(f"{result['reward_std']:.2g}")
+    cells += [""] * (len(COLUMNS) - len(cells))
     return f"| {' | '.join(cells)} |"
