@@ -47,9 +47,6 @@ MAYBE_TRANSIENT: tuple[type[Exception], ...] = (RaySystemError, IncompleteRespon
 """Errors that are transient after a node or process is lost, but permanent if a bug causes them.
 They get at most `MAYBE_TRANSIENT_ATTEMPTS` attempts."""
 MAYBE_TRANSIENT_ATTEMPTS = 3
-UNSTATED_RETRY_S = 30.0
-"""How long a reward is retried for a caller that states no limit, and so may give up on the
-whole call at any time."""
 
 
 def is_process_lost(error: BaseException) -> bool:
@@ -101,9 +98,13 @@ def compute_backoff_s(error: BaseException, attempt: int) -> float:
 
 
 def compute_retry_limit(deadline: float | None, patience_s: float | None) -> float:
-    """Return the `time.monotonic` value until which a reward that fails now is retried."""
-    seconds = {None: UNSTATED_RETRY_S, math.inf: DEFAULT_PATIENCE_S}.get(patience_s, patience_s)
-    return deadline or time.monotonic() + (seconds or 0.0)
+    """Return the `time.monotonic` value until which a reward that fails now is retried.
+
+    A call without a limit is retried for as long as a hook's is by default.
+    """
+    if patience_s is None or patience_s == math.inf:
+        patience_s = DEFAULT_PATIENCE_S
+    return deadline or time.monotonic() + patience_s
 
 
 def _is_lost(error: BaseException) -> bool:

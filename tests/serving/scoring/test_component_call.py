@@ -10,7 +10,6 @@ import pytest
 
 from cluster.calls.options import CallOptions
 from cluster.calls.progress import Patience
-from cluster.calls.retry import UNSTATED_RETRY_S
 from cluster.config import ClusterConfig
 from cluster.config.loader import parse_config
 from cluster.errors import NotReady, ScoringFailed
@@ -95,7 +94,7 @@ async def test_a_group_reward_runs_again_for_the_whole_group():
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("patience_s", "deadline_s", "limit_s"),
-    [(100, None, 100), (math.inf, None, 600), (None, None, UNSTATED_RETRY_S), (None, 90, 90)],
+    [(100, None, 100), (math.inf, None, 600), (None, None, 600), (None, 90, 90)],
 )
 async def test_a_backend_that_is_down_gets_no_storm_and_is_named(patience_s, deadline_s, limit_s):
     backends = Backends(lambda *_: RESET)
@@ -107,9 +106,10 @@ async def test_a_backend_that_is_down_gets_no_storm_and_is_named(patience_s, dea
     assert backends.runs.total() <= 2 * 1024 + 64 + 2 * backends.elapsed_s
 
 
-async def test_the_waiting_samples_follow_quickly_once_a_backend_is_back():
+@pytest.mark.parametrize("patience_s", [600, None], ids=["hook", "future"])
+async def test_the_waiting_samples_follow_quickly_once_a_backend_is_back(patience_s):
     backends = Backends(lambda *_: backends.elapsed_s < 200 and RESET)
-    assert await backends.score(range(1024)) == [{"tests": 1}] * 1024
+    assert await backends.score(range(1024), patience_s=patience_s) == [{"tests": 1}] * 1024
     assert backends.elapsed_s < 215
 
 
