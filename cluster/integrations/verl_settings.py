@@ -21,6 +21,7 @@ TOTAL_KEYS = frozenset({"reward", "seq_reward", "seq_final_reward"})
 """The names under which verl itself stores the whole reward."""
 SHARE_KEY = "reward_cluster"
 WHOLE_REWARD = "reward.reward_manager.name=RewardManager"
+IGNORE_FUNCTION = "reward.reward_kwargs.ignore_function"
 KEEP_VERLS_MANAGER = (
     "name verl's own manager, and add the service's total to its reward with verl_turns or with "
     "reward.reward_manager.module.path=pkg://cluster.integrations.verl_plus"
@@ -128,17 +129,28 @@ def warn_about_filter(config: Any) -> None:
         )
 
 
-def warn_about_replaced(config: Any) -> None:
-    """Say which function or preset of verl `RewardManager` replaces."""
+def reject_dropped_function(config: Any) -> None:
+    """Raise `ConfigError` if `RewardManager` would drop the user's function without consent."""
     function = name_function(config)
-    if function:
-        logger.warning(
-            "RewardManager does not call verl's custom_reward_function. To keep that reward, %s. "
-            "Or move it into the service's `rewards` as `call: '%s'`, with its reward_kwargs as "
-            "`kwargs`, and remove reward.custom_reward_function.path.",
-            *(KEEP_VERLS_MANAGER, function),
+    if function and not names_own_hook(config) and get_field(config, IGNORE_FUNCTION) is not True:
+        raise ConfigError(
+            f"RewardManager does not call verl's custom_reward_function, {function}. To keep that "
+            f"reward, {KEEP_VERLS_MANAGER}. Or move it into the service's `rewards` as "
+            f"`call: '{function}'`, with its reward_kwargs as `kwargs`, and remove "
+            "reward.custom_reward_function.path. If you mean to train without it, or call it "
+            f"yourself, set +{IGNORE_FUNCTION}=true"
         )
-    elif preset := get_field(config, "reward.preset"):  # verl ignores it if there is a function.
+
+
+def warn_about_replaced(config: Any) -> None:
+    """Say so if `RewardManager` replaces a preset of verl, or our own `compute_score`."""
+    preset = get_field(config, "reward.preset")
+    if names_own_hook(config):
+        logger.warning(
+            "RewardManager calls the service in place of reward.custom_reward_function, and reads "
+            "its settings only from reward.reward_kwargs."
+        )
+    elif preset and not name_function(config):  # verl ignores it if there is a function.
         logger.warning(
             "RewardManager replaces verl's reward.preset=%s. To keep that reward, %s.",
             *(preset, KEEP_VERLS_MANAGER),

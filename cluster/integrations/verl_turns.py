@@ -33,6 +33,7 @@ def check_config(config: Any) -> None:
     _check_keys(config)
     if _is_whole_reward(config):
         verl_settings.reject_length_penalty(config)
+        verl_settings.reject_dropped_function(config)
     elif verl_settings.names_own_hook(config):
         raise ConfigError(
             "reward.custom_reward_function calls the service during generation, when verl_turns "

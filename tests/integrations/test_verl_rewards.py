@@ -21,6 +21,8 @@ from cluster.types import Component
 
 pytestmark = pytest.mark.usefixtures("url")
 SOURCE = "call /data/own.py:compute_score"
+OWN_FUNCTION = {"custom_reward_function": {"path": "own.py"}}
+IGNORING = {"reward_kwargs": {"ignore_function": True}}
 TIMED_OUT = ScoringFailed("slow").made_of(
     {"own": Component(None, SOURCE, "scoring_failed", "slow")}
 )
@@ -109,9 +111,27 @@ async def test_no_reward_counts_twice_in_silence(list_keys, caplog):
 @pytest.mark.parametrize("cls", [Own, verl.RewardManager])
 def test_verls_own_reward_model_is_refused_unless_a_function_uses_it(cls):
     enabled = {"reward_model": {"enable": True}}
-    build(cls, enabled | {"custom_reward_function": {"path": "own.py"}})
+    build(cls, enabled | OWN_FUNCTION | IGNORING)
     with pytest.raises(ConfigError, match="never calls a reward manager"):
         build(cls, enabled)
+
+
+def test_the_users_function_is_dropped_only_on_request(caplog):
+    with pytest.raises(ConfigError, match=r"`call: 'own.py:compute_score'`.*ignore_function=true"):
+        build(verl.RewardManager, OWN_FUNCTION)
+    with pytest.raises(ConfigError, match="does not call"):
+        build(verl.RewardManager, OWN_FUNCTION | {"reward_kwargs": {"ignore_function": "false"}})
+
+    build(verl.RewardManager, OWN_FUNCTION | IGNORING)
+    assert not caplog.text
+
+
+def test_our_own_function_is_no_loss(caplog):
+    hook = {"path": "pkg://cluster.integrations.verl"}
+
+    build(verl.RewardManager, {"custom_reward_function": hook})
+
+    assert "only from reward.reward_kwargs" in caplog.text
 
 
 def test_gdpo_needs_a_key_of_the_service(caplog):

@@ -19,6 +19,7 @@ from cluster.integrations.verl_turns import check_config
 from cluster.rewards.plan import RewardPlan
 
 WHOLE = {"reward.reward_manager": {"name": "RewardManager"}}
+OWN_FUNCTION = {"reward.custom_reward_function.path": "own.py"}
 GDPO = {"algorithm.adv_estimator": "gdpo", "algorithm.gdpo_reward_keys": ["acc"]}
 
 
@@ -35,6 +36,7 @@ def filtered_by(metric):
         ({"trainer.v1.sync.parameter_sync_step": 2}, "parameter_sync_step=1"),
         ({"reward.reward_model.enable": True}, "enable=false.*name=RewardManager"),
         ({"reward.custom_reward_function.path": "pkg://cluster.integrations.verl"}, "remove that"),
+        (WHOLE | filtered_by(None) | OWN_FUNCTION, "ignore_function=true"),
         (filtered_by("reward_cluster/correct"), "such as acc"),
         (WHOLE | filtered_by("acc"), "main_ppo"),
         (GDPO, "use_v1=false"),

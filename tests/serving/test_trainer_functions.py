@@ -57,9 +57,8 @@ def url(app, monkeypatch):
 async def test_verls_manager_sends_the_rollout_and_its_columns(url, caplog):
     tokenizer = make_tokenizer("qwen2_5")
     rollout = generate("qwen2_5", "tool call")
-    reward = {"reward_kwargs": {"fields": ["task"]}, "custom_reward_function": {"path": "my.py"}}
+    reward = {"reward_kwargs": {"fields": ["task"]}}
     manager = verl.RewardManager({"reward": reward}, tokenizer)
-    assert "`call: 'my.py:compute_score'`" in caplog.text
 
     prompt, ids = (torch.tensor(tokenizer.encode(text)) for text in rollout[:2])
     item = SimpleNamespace(

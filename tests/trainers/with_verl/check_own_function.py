@@ -16,6 +16,7 @@ OVERRIDES = [
     "reward.custom_reward_function.name=for_verl",
     "+reward.custom_reward_function.reward_kwargs.bonus=2",
     "+reward.reward_kwargs.components=[own]",
+    "+reward.reward_kwargs.ignore_function=true",  # BothManagers calls it itself.
     "trainer.test_freq=-1",
 ]
 
@@ -29,4 +30,3 @@ def test_the_function_gives_what_verl_computes_by_itself(tmp_path):
     rows = run.check(score, validated=[0])  # The total without verl's own value is the model's.
     assert any("<tool_response>" in row["output"] for row in rows)
     assert "own.calls" in str(history)
-    assert "RewardManager does not call" in run.program.log
