@@ -231,6 +231,7 @@ class RewardClient:
         adapter: str = "",
         per_turn: bool = False,
         caller: Mapping[str, Any] | None = None,
+        step: int | None = None,
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
         """Yield `(index, result)` as each conversation completes.
 
@@ -249,6 +250,7 @@ class RewardClient:
             fields=fields,
             rewards=rewards,
             adapter=adapter,
+            step=step,
             per_turn=per_turn,
             caller=self._identify_caller(caller, n, job),
         )

@@ -133,6 +133,7 @@ class Client(ABC):
         rewards: RewardSelection = None,
         adapter: str = "",
         per_turn: bool = False,
+        step: int | None = None,
     ) -> Iterator[tuple[int, ScoreResult]]:
         """Score conversations, and yield each result as soon as it is available.
 
@@ -151,6 +152,7 @@ class Client(ABC):
             fields=fields,
             rewards=rewards,
             adapter=adapter,
+            step=step,
             per_turn=per_turn,
         )
         if _has_media(items):
@@ -327,6 +329,7 @@ class AsyncClient(ABC):
         rewards: RewardSelection = None,
         adapter: str = "",
         per_turn: bool = False,
+        step: int | None = None,
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
         """Yield `(index, result)` to an `async for` loop. See `Client.stream`."""
         items = as_list(conversations)
@@ -337,6 +340,7 @@ class AsyncClient(ABC):
             fields=fields,
             rewards=rewards,
             adapter=adapter,
+            step=step,
             per_turn=per_turn,
         )
         if _has_media(items):

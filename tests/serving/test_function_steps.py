@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.serving import client_of, deployed, get
 
-from cluster import AsyncHttpClient, AsyncRewardService, HttpClient, rewards_of
+from cluster import AsyncHttpClient, AsyncRewardService, HttpClient, RewardService, rewards_of
 from cluster.errors import IncompleteInput
 from cluster.integrations.trl import reward_func
 from cluster.offline.second_opinion import rescore_file
@@ -52,6 +52,20 @@ async def test_concurrent_calls_with_equal_samples_keep_their_steps(stepped_url)
                 assert [*map(rewards_of, await asyncio.gather(*calls))] == expected
                 with pytest.raises(IncompleteInput, match="no training step"):
                     await client.score(GROUP, groups=[0, 0], strict=True)
+
+
+@pytest.mark.ray
+async def test_a_stream_states_its_step_once(stepped_url):
+    options = {"rewards": ["single"], "step": 4}
+    with client_of(APP) as actor, HttpClient(stepped_url) as over_http:
+        refs = actor.score_stream.options(num_returns="streaming").remote(GROUP, **options)
+        assert [score.reward for _, score in map(get, refs)] == [4, 4]
+
+        for client in (over_http, RewardService(client=actor)):
+            assert [score.reward for _, score in client.stream(GROUP, **options)] == [4, 4]
+        for client in (AsyncHttpClient(stepped_url), AsyncRewardService(client=actor)):
+            async with client:
+                assert [s.reward async for _, s in client.stream(GROUP, **options)] == [4, 4]
 
 
 @pytest.mark.ray
