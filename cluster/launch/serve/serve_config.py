@@ -131,7 +131,7 @@ def _expand_file(
     if checkpoint:
         values = merged(values, {"engine": checkpoint})
     if _names_shared_gpus(args):
-        values = values | {"replicas": None}
+        values = values | {"replicas": None, "acceptable_wait_s": None}
     try:
         return expand(values)
     except ConfigError as error:

@@ -6,6 +6,7 @@ section. Serve therefore restarts nothing of an application whose section is unc
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -24,6 +25,8 @@ APP_IMPORT_PATH = "cluster.serving.app:build"
 POLICY_IMPORT_PATH = "cluster.serving.autoscaling:TokenPolicy"
 WEIGHT_KEYS = ("model", "revision", "adapters")
 """The keys of `engine` that running replicas can change."""
+SHORT_KEYS = ("replicas", "acceptable_wait_s", "apps")
+"""The keys of a short file that are not among an application's `args`."""
 SERVE_SECTIONS = {
     "proxy_location": "HeadOnly",
     "http_options": {
@@ -58,6 +61,9 @@ class AppConfig(ClusterConfig):
     replicas: Any = None
     """The number of model replicas, or a range such as [1, 8], within which they autoscale. By
     default there is one, or one on each shared GPU."""
+    acceptable_wait_s: float | None = None
+    """With a range of `replicas`, the seconds that a training step may wait for its rewards. The
+    default is 25."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +105,8 @@ def expand(values: Mapping[str, Any]) -> dict[str, Any]:
 def _expand_app(
     name: str, route: str | None, section: Mapping[str, Any], config: AppConfig
 ) -> dict[str, Any]:
-    args = {key: value for key, value in section.items() if key not in ("replicas", "apps")}
+    args = {key: value for key, value in section.items() if key not in SHORT_KEYS}
+    policy = _make_policy(config)
     app = {"name": name, "route_prefix": route, "import_path": APP_IMPORT_PATH, "args": args}
     if not needs_model(config):
         if config.replicas is not None:
@@ -128,7 +135,22 @@ def _expand_app(
     }
     # Ray would keep the counters of every replica that has stopped.
     app["args"] = args | {"metrics": merged({"serve_counters": False}, args.get("metrics", {}))}
-    return app | {"deployments": [replica, REPORTING_BATCHER], "autoscaling_policy": POLICY}
+    return app | {"deployments": [replica, REPORTING_BATCHER], "autoscaling_policy": policy}
+
+
+def _make_policy(config: AppConfig) -> dict[str, Any]:
+    wait_s = config.acceptable_wait_s
+    if wait_s is None:
+        return POLICY
+    if not 0 < wait_s < math.inf:
+        raise ConfigError(f"`acceptable_wait_s` is {wait_s:g}; write a number of seconds above 0")
+    bounds = () if config.replicas is None else _read_replicas(config.replicas)
+    if len(set(bounds)) < 2:
+        raise ConfigError(
+            "`acceptable_wait_s` has no effect without autoscaling; give `replicas` beside it a "
+            "range such as [1, 8], or remove it"
+        )
+    return merged(POLICY, {"policy_kwargs": {"acceptable_wait_s": wait_s}})
 
 
 def split_weights(args: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -124,6 +124,14 @@ def test_other_weights_or_bounds_change_only_their_replica_block():
     assert after == before
 
 
+def test_each_application_has_its_own_acceptable_wait(write):
+    top, judge, _ = load_config_file(write(EXAMPLE | {"acceptable_wait_s": 60})).applications
+
+    default = judge.autoscaling_policy["policy_kwargs"]
+    assert default["acceptable_wait_s"] == 25
+    assert top.autoscaling_policy["policy_kwargs"] == default | {"acceptable_wait_s": 60}
+
+
 def test_flags_apply_to_the_top_level_only(write):
     path = write(EXAMPLE)
     flags = {"engine": {"dtype": "float32", "adapters": {"a": "org/a"}}}
@@ -143,7 +151,7 @@ def test_flags_apply_to_the_top_level_only(write):
 def test_the_flag_for_shared_gpus_replaces_a_range(write):
     flags = {"replica": {"shared_gpus": [0, 1]}}
 
-    top, *_ = load_config_file(write(EXAMPLE), flags).applications
+    top, *_ = load_config_file(write(EXAMPLE | {"acceptable_wait_s": 60}), flags).applications
 
     assert get_block(top, "Replica")["num_replicas"] == 2
     assert not top.autoscaling_policy
@@ -156,7 +164,11 @@ def test_the_flag_for_shared_gpus_replaces_a_range(write):
             ({"replicas": value}, "write a number of at least 1, or a range")
             for value in (0, True, 1.5, "auto", [2], [3, 2], [0, 0], [-1, 2], [1, 2, 3])
         ),
-        ({"replics": 2}, "metrics, replicas, apps"),
+        ({"replics": 2}, "metrics, replicas, acceptable_wait_s, apps"),
+        ({"acceptable_wait_s": 0}, "seconds above 0"),
+        ({"acceptable_wait_s": "long"}, "acceptable_wait_s"),
+        ({"acceptable_wait_s": 60, "replicas": 2}, "no effect without autoscaling"),
+        ({"acceptable_wait_s": 60, "replicas": None}, "no effect without autoscaling"),
         ({"apps": {"reward": {}}}, "'reward' is reserved"),
         ({"apps": {"self": {}}}, "'self' is reserved"),
         ({"apps": {"safety": "org/safety"}}, "apps.safety: "),
