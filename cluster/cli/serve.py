@@ -48,6 +48,11 @@ from cluster.config.model_choice import TEST_MODEL
     "ones replace them.",
 )
 @click.option(
+    "--drop-in-use",
+    is_flag=True,
+    help="Deploy even if that deletes an application, or drops a reward, that a job is using.",
+)
+@click.option(
     "--host",
     metavar="HOST",
     show_default="http_options.host in CONFIG, or 127.0.0.1",
@@ -92,6 +97,7 @@ def serve(
     dataset_fields: tuple[str, ...],
     api_keys: tuple[str, ...],
     drop_keys: bool,
+    drop_in_use: bool,
     host: str | None,
     port: int | None,
     address: str,
@@ -181,6 +187,7 @@ def serve(
 
     is_off = {
         "keys": drop_keys,
+        "in_use": drop_in_use,
         "recording": options["recording__folder"] is NULL,
         "shared_gpus": service.settings["replica__shared_gpus"] == [],
     }

@@ -47,7 +47,7 @@ from cluster.launch.serve.ports import (
     check_proxy_ports,
     reserve_http_port,
 )
-from cluster.launch.serve.replacements import list_replacements
+from cluster.launch.serve.replacements import check_replacements
 from cluster.launch.serve.running_keys import check_keys
 from cluster.launch.serve.serve_config import iter_reward_apps
 from cluster.launch.serve.startup import describe_service, start_private_ray, start_service
@@ -89,7 +89,8 @@ def serve_until_signalled(
         blocking: If False, return once the service is up. This needs an existing cluster.
         metrics_port: Prometheus port of a new cluster. None picks any free port.
         allow_remote: Let other machines join a new cluster.
-        dropped: What not to keep of a running service; see `keep_running_settings`.
+        dropped: What not to keep of a running service; see `keep_running_settings`. With
+            `in_use`, jobs may lose applications and rewards.
 
     Raises:
         ConfigError: The config cannot work.
@@ -137,7 +138,10 @@ def serve_until_signalled(
             names = [app.name for app in schema.applications]
             stack.enter_context(register_service(ray_address, names, _get_url(schema)))
         started = time.monotonic()
-        submit = partial(deploy if owns_ray else _deploy_beside_others, echo=echo)
+        if owns_ray:
+            submit = partial(deploy, echo=echo)
+        else:
+            submit = partial(_deploy_beside_others, echo=echo, may_drop="in_use" in dropped)
         start_service(schema, submit, timeout_s, echo)
         access = check_keys(schema)
         if not owns_ray:
@@ -168,9 +172,11 @@ def serve_until_signalled(
                     echo(f"Stopped after {drain_s:g} s with work still in flight: {remaining}.")
 
 
-def _deploy_beside_others(schema: ServeDeploySchema, echo: Callable[[str], None]) -> None:
+def _deploy_beside_others(
+    schema: ServeDeploySchema, echo: Callable[[str], None], may_drop: bool
+) -> None:
     check_proxy_ports(schema, echo)
-    for line in list_replacements(schema):
+    for line in check_replacements(schema, may_drop):
         echo(line)
     deploy(schema, echo=echo)
 

@@ -1,54 +1,106 @@
-"""What `serve` says about the running applications that its config updates, replaces or deletes."""
+"""What `serve` does about the running applications that its config updates, replaces or deletes.
+
+Serve deletes every application that a submitted config omits. Unless the user allows it, `serve`
+submits no config that takes an application or a reward away from a job.
+"""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
+from collections.abc import Mapping
 from dataclasses import fields
+from functools import cache
+from typing import Any
 
-import ray
 from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
 from cluster.config import ClusterConfig
-from cluster.launch.serve.deploy import call_replicas
+from cluster.errors import ConfigError
+from cluster.launch.serve.app_users import list_users
 from cluster.launch.serve.hidden_credentials import with_hidden_credentials
 from cluster.launch.serve.serve_config import get_block, iter_reward_apps
+from cluster.rewards.plan import needs_model
 from cluster.runtime import ray_private
-from cluster.runtime.names import BATCHER, INGRESS, NAMESPACE, REPLICA
+from cluster.runtime.names import BATCHER, INGRESS, REPLICA
 from cluster.runtime.serve_calls import guard_serve_call
-from cluster.serving.runs.views import JOB_ACTIVE_S
 
 MODEL_CHANGE = "the model"
 
 
-def list_replacements(schema: ServeDeploySchema) -> Iterator[str]:
-    """Yield a line for each application that submitting `schema` would affect."""
+def check_replacements(schema: ServeDeploySchema, may_drop: bool) -> list[str]:
+    """Return a line for each running application that submitting `schema` would affect.
+
+    Raises:
+        ConfigError: A job would lose an application or a reward, and `may_drop` is false.
+    """
     with guard_serve_call():
-        running = ray_private.list_app_details()
-    apps = iter_reward_apps(with_hidden_credentials(schema))
-    changes = {app.name: _list_changes(app, config) for app, config in apps if app.name in running}
+        found = ray_private.list_app_details()
+    running = {name: each for name, each in found.items() if each["status"] != "DELETING"}
+    services = [name for name, each in running.items() if BATCHER in each["deployments"]]
+    configs = {name: _fetch_config(name) for name in services}
+    submitted = _read_submitted(schema)
+    find_users = cache(list_users)
+    lines = []
+    losses = []
     for name, details in running.items():
-        if any(app.name == name for app in schema.applications):
-            changed = ", ".join(changes.get(name, ()))
-            is_in_place = changes.get(name) in ([], [MODEL_CHANGE])
-            line = f"{'Updating' if is_in_place else 'Replacing'} the running application {name!r}"
-            line += f" (changed: {changed})." if changed else "."
-        elif details["source"] == "declarative" and details["status"] != "DELETING":
+        if name in submitted:
+            replacement, new = submitted[name]
+            line = _describe_update(replacement, configs.get(name), new)
+            loss = _describe_loss(name, details, configs.get(name), new)
+        elif details["source"] == "declarative":
             line = f"WARNING: deleting the application {name!r}, which this config does not list."
+            loss = f"delete the application {name!r}"
         else:
             continue
-        is_reward_service = BATCHER in details["deployments"]
-        users = ", ".join(_list_users(name)) if is_reward_service else ""
+        callers = [app for app in services if app == name or _calls(configs[app], name)]
+        users = ", ".join(dict.fromkeys(user for app in callers for user in find_users(app)))
         if users:
             line += f" It is used by {users}; `reward-cluster run` gives each job its own service."
-        yield line
+        lines.append(line)
+        if loss and users:
+            losses.append(f"{loss}, which is used by {users}")
+        elif loss and _is_foreign(details):
+            losses.append(f"{loss}, which is no reward service, so its users are unknown")
+    if losses and not may_drop:
+        raise ConfigError(
+            f"this config would {'; and '.join(losses)}. Nothing was changed. Add what is missing "
+            "to the config, give your job its own service with `reward-cluster run`, or pass "
+            "--drop-in-use to deploy anyway"
+        )
+    return lines
 
 
-def _list_changes(app: ServeApplicationSchema, new: ClusterConfig) -> list[str]:
+def _read_submitted(
+    schema: ServeDeploySchema,
+) -> dict[str, tuple[ServeApplicationSchema, ClusterConfig | None]]:
+    """Return each application as Serve gets it, with its settings if it is a reward service."""
+    hidden = with_hidden_credentials(schema)
+    configs = {app.name: config for app, config in iter_reward_apps(hidden)}
+    return {app.name: (app, configs.get(app.name)) for app in hidden.applications}
+
+
+def _fetch_config(app: str) -> ClusterConfig | None:
     with guard_serve_call():
-        args = ray_private.get_deployment_args(app.name, INGRESS)
+        args = ray_private.get_deployment_args(app, INGRESS)
+    return next((each for each in args if isinstance(each, ClusterConfig)), None)
+
+
+def _is_foreign(details: Mapping[str, Any]) -> bool:
+    """An application that failed to build has no deployments, and so no users."""
+    return bool(details["deployments"]) and BATCHER not in details["deployments"]
+
+
+def _describe_update(
+    app: ServeApplicationSchema, old: ClusterConfig | None, new: ClusterConfig | None
+) -> str:
+    changes = _list_changes(app, old or new, new) if new else None
+    verb = "Updating" if changes in ([], [MODEL_CHANGE]) else "Replacing"
+    changed = f" (changed: {', '.join(changes)})" if changes else ""
+    return f"{verb} the running application {app.name!r}{changed}."
+
+
+def _list_changes(app: ServeApplicationSchema, old: ClusterConfig, new: ClusterConfig) -> list[str]:
+    with guard_serve_call():
         replica = ray_private.get_deployment_target(app.name, REPLICA)
-    old = next((each for each in args if isinstance(each, ClusterConfig)), new)
     changes = [f.name for f in fields(new) if getattr(old, f.name) != getattr(new, f.name)]
     weights = get_block(app, REPLICA).get("user_config")
     if weights and replica and weights != replica.user_config:
@@ -56,11 +108,23 @@ def _list_changes(app: ServeApplicationSchema, new: ClusterConfig) -> list[str]:
     return changes
 
 
-def _list_users(app: str) -> list[str]:
-    """Return the jobs that have scored recently, or else those that have a client actor."""
-    runs = [run for each in call_replicas(app, BATCHER, "runs") if each for run in each.runs]
-    active = {run.job for run in runs if run.steps[-1].ended_at > time.time() - JOB_ACTIVE_S}
-    actors = ray.util.list_named_actors(all_namespaces=True)
-    names = [each["name"] for each in actors if each["namespace"] == NAMESPACE]
-    jobs = active or {name.split("@")[1] for name in names if name.startswith(f"{app}@")}
-    return [f"the job {job!r}" if job else "an unnamed job" for job in sorted(jobs)]
+def _describe_loss(
+    name: str, details: Mapping[str, Any], old: ClusterConfig | None, new: ClusterConfig | None
+) -> str:
+    """Say what callers lose when `new` replaces the application's settings, or return ""."""
+    if _is_foreign(details):
+        return f"replace the application {name!r}" if new else ""
+    if old is None:
+        return ""
+    if new is None:
+        return f"replace the application {name!r}"
+    dropped = [f"the reward {each!r}" for each in old.rewards if each not in new.rewards]
+    if not old.rewards and not needs_model(new):
+        dropped.append("the model")
+    return f"drop {' and '.join(dropped)} from the application {name!r}" if dropped else ""
+
+
+def _calls(config: ClusterConfig | None, app: str) -> bool:
+    """Return whether a service gets one of its rewards from the application `app`."""
+    rewards = config.rewards.values() if config else ()
+    return any(each.app == app or (each.judge and each.judge.app == app) for each in rewards)

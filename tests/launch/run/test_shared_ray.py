@@ -141,11 +141,11 @@ def test_a_job_uses_the_gpus_of_all_nodes_and_survives_the_loss_of_one(cluster, 
 def test_serve_says_what_it_replaces_and_leaves_a_job_alone(cluster, tmp_path):
     port = free_port()
 
-    def serve(name, config):
+    def serve(name, config, flags=""):
         line = f"reward-cluster serve rewards.yaml --non-blocking --host 127.0.0.1 --port {port}"
         user = Job(tmp_path / name, config)
         (user.folder / "my_reward.py").write_text("def f(response): return 0")
-        with user.launched(line, cluster.env):
+        with user.launched(f"{line} {flags}", cluster.env):
             user.program.wait()
         return user.program.log
 
@@ -179,7 +179,12 @@ def test_serve_says_what_it_replaces_and_leaves_a_job_alone(cluster, tmp_path):
         assert plain.ask("hook()") == 202
         assert "have changed during this run: the settings" in plain.program.log
 
-        log = serve("third", {"applications": [served | {"name": "new", "route_prefix": "/new"}]})
+        renamed = {"applications": [served | {"name": "new", "route_prefix": "/new"}]}
+        log = serve("refused", renamed)
+        assert "would delete the application 'reward', which is used by the job 'early'" in log
+        assert plain.ask("hook()") == 202
+
+        log = serve("third", renamed, "--drop-in-use")
         assert (
             log.count("deleting the application")
             == log.count("deleting the application 'reward',")
