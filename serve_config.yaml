@@ -73,4 +73,4 @@ applications:
         target_drain_s: 5
         tokens_per_s: 40000   # initial estimate per replica, until it is measured
         stale_s: 30           # load reports older than this are ignored
-        max_cpu_replicas: 1   # replica limit with device: cpu, where all share the host's memory
+        max_cpu_replicas: 1   # replica limit on the CPU, where all share the host's memory

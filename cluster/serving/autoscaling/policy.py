@@ -40,7 +40,7 @@ class TokenPolicy:
         tokens_per_s: The throughput of one replica, used until the batcher has measured it.
         stale_s: The age at which a report is ignored and the previous target is retained. It should
             exceed the Batcher's `metrics_interval_s` plus a fifth of its `look_back_period_s`.
-        max_cpu_replicas: The replica limit with `engine.device: cpu`, where Ray does not reserve a
+        max_cpu_replicas: The replica limit for a model on the CPU, where Ray does not reserve a
             replica's memory. If None, only `max_replicas` applies.
         acceptable_wait_s: The seconds that a training step may wait for its rewards. Jobs with
             regular steps then get replicas ahead of each step, and release them after it. If None,

@@ -12,7 +12,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import replace
 from types import MappingProxyType
@@ -64,6 +64,7 @@ STALL_TIMEOUT_S = 30.0
 fails its health check and is restarted."""
 MODEL_WANTED_S = 10.0
 """Seconds for which a client that found no loaded model is assumed to be waiting for one."""
+DEVICE_TTL_S = 2.0
 LINGER_PER_STREAM_S = 0.04
 """Each other stream of its priority makes a part wait this long for the rest of its call. A batch
 can have items of dozens of calls, and a message for each would swamp the Ingress."""
@@ -111,6 +112,8 @@ class Batcher(StatisticsHost, StampedQueries):
         self._sleep_level = 0
         self._n_streams: Counter[int] = Counter()  # by priority
         self._sleep_sync = CachedCall(self._read_sleep_state, 0.0)
+        self._device: str = config.engine.device
+        self._device_sync = CachedCall(self._read_device, DEVICE_TTL_S)
         self._autoscaling = AutoscalingMonitor()
         self._faults = FaultMonitor(replicas.app_name, self._exclude)
         self._stalled_since = time.monotonic()
@@ -226,7 +229,9 @@ class Batcher(StatisticsHost, StampedQueries):
 
     async def record_autoscaling_stats(self) -> dict[str, float]:
         """Report the load to `cluster.serving.autoscaling`. Serve calls this."""
-        on_cpu = self._config.replica.backend != "sleep" and self._config.engine.device == "cpu"
+        if self._config.engine.device == "auto":
+            self._device_sync.start()
+        on_cpu = self._config.replica.backend != "sleep" and self._device == "cpu"
         forward_s = self._metrics.totals.forward_s
         demand = self._starter.report_demand()
         stats = make_autoscaling_stats(
@@ -237,6 +242,11 @@ class Batcher(StatisticsHost, StampedQueries):
             gpus=self._config.engine.tensor_parallel,
         )
         return stats | self._load_tracker.report_bursts()
+
+    async def _read_device(self) -> None:
+        """Only a replica knows what the device `auto` has turned out to be."""
+        with suppress(NotReady):
+            self._device = (await self._probe.fetch_info()).device
 
     async def autoscaling(self) -> AutoscalingSummary | None:
         """Return the state of the autoscaling policy, or None if there is no such policy."""

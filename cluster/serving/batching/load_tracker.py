@@ -153,7 +153,7 @@ def make_autoscaling_stats(
     Args:
         state: The current state of the batcher's queue.
         forward_s: The total time of all forward passes since the batcher started.
-        on_cpu: Whether the model is configured to run on the CPU.
+        on_cpu: Whether the model runs on the CPU.
         waiting_calls: The calls that need a replica, even if they have queued no tokens.
         gpus: The number of GPUs of one replica.
     """

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from ray.exceptions import ActorDiedError
 from ray.serve.exceptions import DeploymentUnavailableError
 from support.image_encodings import make_chat
+from support.model_info import model_info
 
 from cluster import ClusterConfig, Encoding, EngineConfig, RewardError
 from cluster.calls.deadline import Deadline
@@ -39,6 +40,7 @@ from cluster.serving.protocol import (
 )
 from cluster.serving.replica.lock import ExclusiveAccess
 from cluster.serving.stamp import from_bytes, to_bytes
+from cluster.serving.state.probes import ModelProbe
 from cluster.types import EncodedBatch
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -652,6 +654,19 @@ async def test_the_load_report_has_each_jobs_burst_and_the_time_that_it_queued()
     stats = await service.batcher.record_autoscaling_stats()
     names = "age_s", "duration_s", "waited_s", "streamed_s", "tokens", "pending_tokens"
     assert [stats[f"burst/{name}/ppo"] for name in names] == pytest.approx([25, 20, 10, 0, 32, 0])
+
+
+@pytest.mark.parametrize(("device", "on_cpu"), [("cpu", 1), ("cuda:0", 0)])
+async def test_the_load_report_says_where_the_default_device_has_put_the_model(
+    monkeypatch, device, on_cpu
+):
+    monkeypatch.setattr(ModelProbe, "fetch_info", AsyncMock(return_value=model_info(device=device)))
+    service = Service()
+
+    await service.batcher.record_autoscaling_stats()
+    await sleep(1)
+
+    assert (await service.batcher.record_autoscaling_stats())["on_cpu"] == on_cpu
 
 
 NO_MEMORY = make_memory_error(n_tokens=2, longest_scored=0)
