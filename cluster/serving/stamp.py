@@ -37,7 +37,9 @@ def from_bytes(data: bytes | bytearray) -> Any:
         NotReady: The message is from another release.
     """
     if not data.startswith(_STAMP):
-        raise _make_mismatch_error(data)
+        stamp = _ANY_STAMP.match(data)
+        sender = stamp[1].decode() if stamp else "an earlier release"
+        raise make_mismatch_error(__version__, sender)
     return pickle.loads(memoryview(data)[len(_STAMP) :])
 
 
@@ -46,11 +48,10 @@ def is_other_release(error: object) -> TypeGuard[NotReady]:
     return isinstance(error, NotReady) and error.kind == "other_release"
 
 
-def _make_mismatch_error(data: bytes | bytearray) -> NotReady:
-    stamp = _ANY_STAMP.match(data)
-    sender = stamp[1].decode() if stamp else "an earlier release"
+def make_mismatch_error(receiver: str, sender: str) -> NotReady:
+    """Return the error for a call between processes of these two releases."""
     return NotReady(
-        f"a process of the service runs reward-cluster {__version__}, but was called by one that "
+        f"a process of the service runs reward-cluster {receiver}, but was called by one that "
         f"runs {sender}. During an upgrade, this passes. Otherwise, install one release on all "
         "nodes and run `reward-cluster serve` again, or replace the job's client actor by calling "
         "`disconnect`",

@@ -46,6 +46,7 @@ from cluster.serving.batching.request_table import (
     SequenceResult,
 )
 from cluster.serving.batching.scheduler import Scheduler
+from cluster.serving.polled_parts import PolledParts
 from cluster.serving.protocol import BatchResult, ItemResult, ScoreRequest, ServedModel, Source
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.summary import AppUsage
@@ -73,7 +74,7 @@ MAX_IDLE_LINGER_S = 2.0
 
 
 @use_single_event_loop
-class Batcher(StatisticsHost, StampedQueries):
+class Batcher(StatisticsHost, StampedQueries, PolledParts):
     """Collects calls into batches for the replicas. Everything runs on one event loop."""
 
     _metrics: ServingMetrics

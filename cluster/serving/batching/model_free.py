@@ -11,6 +11,7 @@ from cluster.errors import ConfigError
 from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan
 from cluster.runtime.ray_patches import use_single_event_loop
 from cluster.serving.batching.load_tracker import QueueState
+from cluster.serving.polled_parts import PolledParts
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.stamp import StampedQueries
 from cluster.serving.telemetry.metrics import ServingMetrics, Totals
@@ -34,7 +35,7 @@ NO_MODEL_INFO = ModelInfo(
 
 
 @use_single_event_loop
-class Coordinator(StatisticsHost, StampedQueries):
+class Coordinator(StatisticsHost, StampedQueries, PolledParts):
     """Replaces the batcher in a service without a reward model.
 
     It tells clients the components and weights of the composite reward, and aggregates reward

@@ -39,6 +39,7 @@ from cluster.rewards.workers.pool import WorkerPool
 from cluster.runtime.ray_patches import use_single_event_loop
 from cluster.runtime.ray_variables import drop_ray_defaults
 from cluster.serving.batching.job_calls import JobCalls
+from cluster.serving.polled_parts import PolledParts
 from cluster.serving.rewards.hosted_judge import HostedBackend
 from cluster.serving.scoring.batcher_client import BatcherClient
 from cluster.serving.scoring.components.app_scorers import AppScorers
@@ -59,7 +60,7 @@ _Row = tuple[int, Mapping[str, Component]]
 
 
 @use_single_event_loop
-class Rewards:
+class Rewards(PolledParts):
     """The stateless Serve deployment that runs rules, reward functions and LLM judges."""
 
     def __init__(self, config: ClusterConfig) -> None:

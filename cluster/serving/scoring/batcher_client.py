@@ -11,7 +11,7 @@ import itertools
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import aclosing, contextmanager
 from typing import Any, NamedTuple
 
 from ray.serve.handle import DeploymentHandle
@@ -33,6 +33,7 @@ from cluster.serving.protocol import BatchResult, NotBegun, ScoreRequest, Served
 from cluster.serving.runs.messages import StatsReport
 from cluster.serving.scoring.batcher_choice import list_batchers, split_by_batcher
 from cluster.serving.scoring.own_replica import is_being_replaced
+from cluster.serving.scoring.part_fetcher import fetch_parts
 from cluster.serving.scoring.waits import MODEL, waits
 from cluster.serving.stamp import from_bytes, is_other_release, to_bytes
 from cluster.serving.state.app_handle import AppHandle
@@ -241,18 +242,14 @@ class BatcherClient:
             for i, item in zip(keys, result.to_scores(encodings), strict=True):
                 yield i, item
             return
-        parts: Any = batcher.options(stream=True).score_stream.remote(sent, **only)
-        try:
-            while True:
-                index, part = from_bytes(await await_by_deadline(anext(parts), deadline))
+        stream_parts = fetch_parts(batcher, "score_stream", sent, deadline, batcher_id)
+        async with aclosing(stream_parts) as parts:
+            async for message in parts:
+                index, part = from_bytes(message)
                 self._note(part)
                 part_encodings = [encodings[k] for k in index]
                 for k, item in zip(index, part.to_scores(part_encodings), strict=True):
                     yield keys[k], item
-        except StopAsyncIteration:
-            return
-        finally:
-            parts.cancel()
 
     def _waits_for(self, options: CallOptions) -> bool:
         """Return whether the call waits while the service is full or not ready."""

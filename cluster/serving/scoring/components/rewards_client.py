@@ -16,10 +16,11 @@ from collections.abc import (
     Sequence,
     Set,
 )
+from contextlib import aclosing
 from pickle import PicklingError
 from typing import Any
 
-from cluster.calls.deadline import await_by_deadline, sleep_before_retry
+from cluster.calls.deadline import sleep_before_retry
 from cluster.calls.options import CallOptions
 from cluster.calls.retry import (
     IncompleteResponse,
@@ -36,6 +37,7 @@ from cluster.runtime.names import REWARDS
 from cluster.serving.scoring.batcher_client import should_retry, to_reward_error
 from cluster.serving.scoring.components.component_call import EmitRow
 from cluster.serving.scoring.components.rewards_request import RewardsRequest
+from cluster.serving.scoring.part_fetcher import fetch_parts
 from cluster.serving.scoring.waits import MODEL, Stage, waits
 from cluster.serving.stamp import from_bytes, to_bytes
 from cluster.serving.state.app_handle import AppHandle
@@ -186,19 +188,15 @@ async def _ask(
     app: str,
 ) -> None:
     """Send the request for the questions at `indices`, and settle each as its row arrives."""
-    parts = rewards.options(stream=True).stream.remote(request)
     n_missing = len(indices)
-    try:
-        while n_missing:
-            for i, row in from_bytes(await await_by_deadline(anext(parts), deadline)):
+    async with aclosing(fetch_parts(rewards, "stream", request, deadline)) as parts:
+        async for part in parts:
+            for i, row in from_bytes(part):
                 settle(indices[i], row)
                 n_missing -= 1
             waits.note_result(app, REWARDS)
-    except StopAsyncIteration:
-        raise IncompleteResponse("the response of Rewards is missing some samples") from None
-    except BaseException:
-        parts.cancel()
-        raise
+    if n_missing:
+        raise IncompleteResponse("the response of Rewards is missing some samples")
 
 
 def _split(whole: range, groups: Sequence[Hashable], size: int) -> Iterator[range]:
