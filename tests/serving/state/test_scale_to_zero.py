@@ -219,7 +219,8 @@ def test_a_hosted_judge_scales_to_zero_under_serves_own_policy(other, random_che
             "args.replica": {},
             "args.rewards": {"right": {"judge": {"app": "self", **judge}}},
             "Replica.user_config": {"model": str(model)},
-        }
+        },
+        "--drop-in-use",  # The file omits the application of the earlier tests.
     )
 
     with other.staying_at_zero():
@@ -243,7 +244,7 @@ def test_a_model_that_cannot_load_is_never_running_and_ends_the_command(other, t
     empty.mkdir()
     changes = {"args.replica": {}, "Replica.user_config": {"model": str(empty)}}
 
-    other.deploy(changes, "--timeout=0", status=2)
+    other.deploy(changes, "--drop-in-use", "--timeout=0", status=2)
     until(has_failed)
     until(lambda: httpx.get(f"{other.url}/healthz", timeout=TEST_TIMEOUT_S).is_success)
     assert httpx.get(f"{other.url}/readyz", timeout=TEST_TIMEOUT_S).status_code == 503
