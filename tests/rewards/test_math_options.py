@@ -167,6 +167,20 @@ def test_an_explanation_may_follow_the_choice(text, reward):
     assert grade(text, "B") == reward
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "The answer is B because A gives 5, which is incorrect.",
+        "The answer is B. Option A says 5, which is incorrect.",
+        "Answer: B. False. That is incorrect because water boils at 100.",
+        "Answer: B. No, that is not correct.",
+        "Answer: B\n- A: no\n- C: no\n- D: no",
+    ],
+)
+def test_a_verdict_on_something_else_takes_nothing_back(text):
+    assert grade(text, "B") == 1
+
+
 @pytest.mark.parametrize("place", ["@", "Answer: @", "<answer>@</answer>", "\\boxed{\\text{@}}"])
 @pytest.mark.parametrize("label", ["C.", "(C)"])
 def test_an_option_that_is_taken_back_is_not_chosen(place, label):

@@ -28,6 +28,11 @@ _OTHER_SUBJECT = re.compile(
     r"|because|since|as|while|whereas)\b|(?-i:\b[A-J])\W{0,3}\Z"
 )
 """Matches what shows that a verdict is part of the option's text, or is about other options."""
+_OTHER_CLAIM = re.compile(
+    r"(?i)\b(?:says?|gives?|states?|claims?|because|since)\b|\A\W*(?:no|false)\b"
+)
+"""Matches what "that" or "which" refers to instead of the option."""
+_NEGATIVE_OPTION = re.compile(r"(?i)\W*(?:no|false|incorrect)\W*")
 _NAMED_LETTER = re.compile(r"\b(?!I [a-z])[A-J]\b")
 _DISMISSAL = re.compile(
     r"(?i)[^\w?]{1,8}(?:(?:no|wait|but|actually|sorry)\W{1,3}){0,3}"
@@ -45,7 +50,8 @@ _DENIED = re.compile(
 _REJECTED = re.compile(rf"(?i){_CLAUSE_START}{_LETTER}\)?{_IS_WRONG}(?= ?(?:[.!\x03]|\Z))")
 """With a reason, "C is incorrect because" may answer a question for the incorrect statement."""
 _REPLACEMENT = re.compile(
-    rf"(?i){_CLAUSE_START}{_CORRECTION}(?:\W{{1,3}}it(?: is|'s| (?:should|must) be))?{_LETTER}"
+    rf"(?i){_CLAUSE_START}(?!(?<=[:?-] )no[.\n]){_CORRECTION}"
+    rf"(?:\W{{1,3}}it(?: is|'s| (?:should|must) be))?{_LETTER}"
     rf"(?= ?\)? ?(?:[.!:\n\x03]|\Z|instead|because|is {_RIGHT})|\) (?-i:[A-Z]))"
 )
 _OTHER_ANSWER = re.compile(rf"(?i){_CLAUSE_START}(?:actually)?{_LETTER}\)? is {_ANSWER}(?! \w)")
@@ -54,7 +60,9 @@ _OTHER_ANSWER = re.compile(rf"(?i){_CLAUSE_START}(?:actually)?{_LETTER}\)? is {_
 def calls_wrong(text: str) -> bool:
     """Return whether the text after an option's letter goes on to call that option wrong."""
     return any(
-        verdict["pronoun"] or not _OTHER_SUBJECT.search(text, 0, verdict.start())
+        not (_OTHER_CLAIM if verdict["pronoun"] else _OTHER_SUBJECT).search(
+            text, 0, verdict.start()
+        )
         for verdict in _VERDICT.finditer(text)
     )
 
@@ -62,7 +70,8 @@ def calls_wrong(text: str) -> bool:
 def takes_back(letter: str, rest: str, end: int) -> bool:
     """Return whether `rest` withdraws or replaces an option, whose own text is `rest[:end]`."""
     names_another = set(_NAMED_LETTER.findall(rest, 0, end)) - {letter}
-    if _WITHDRAWAL.search(rest) or (_DISMISSAL.match(rest, end) and not names_another):
+    is_explained = names_another or _NEGATIVE_OPTION.fullmatch(rest, 0, end)
+    if _WITHDRAWAL.search(rest) or (_DISMISSAL.match(rest, end) and not is_explained):
         return True
     denials = [*_DENIED.finditer(rest), *_REJECTED.finditer(rest)]
     if any(denial["letter"] == letter for denial in denials):
