@@ -81,3 +81,14 @@ def test_a_folder_with_training_and_held_out_files_is_refused(names):
     with pytest.raises(InvalidInput, match="different splits"):
         read_names("in")
     assert len(read_names("in/**/*.jsonl")) == 2
+
+
+def test_metadata_and_a_volumes_own_folder_are_no_data():
+    save("in/train.csv", "in/dataset_info.json", "in/dataset_infos.json", "in/lost+found/a.jsonl")
+    assert read_names("in") == ["in/train.csv"]
+
+
+def test_a_split_in_the_name_of_a_shared_subfolder_hides_no_mix():
+    save("in/training_data/train.jsonl", "in/training_data/test.jsonl")
+    with pytest.raises(InvalidInput, match="test"):
+        read_names("in")

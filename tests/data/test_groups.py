@@ -9,6 +9,7 @@ from support.groups import annotated, read_lines, write_lines
 from support.http import made_score
 
 from cluster import best_of_n_file, dpo_pairs_file
+from cluster.data.files.cut_off_marks import find_cut_off
 from cluster.data.files.groups import Rejects, read_groups, read_prompts
 from cluster.data.files.merged_groups import read_merged_groups
 from cluster.data.files.reader import read_rows
@@ -58,6 +59,18 @@ def test_a_prompt_with_a_part_that_no_policy_would_get_is_rejected_by_name(tmp_p
     rejected, plain = read_prompts(write_lines(tmp_path / "in.jsonl", rows))
     assert f"`{name}`" in rejected.error.message
     assert plain.messages == (USER,)
+
+
+@pytest.mark.parametrize("name", ["tools", "chat_template_kwargs"])
+@pytest.mark.parametrize("blank", ["null", " "])
+def test_a_blank_text_is_no_part_of_a_prompt(tmp_path, name, blank):
+    [prompt] = read_prompts(write_lines(tmp_path / "in.jsonl", [{"prompt": "Hi", name: blank}]))
+    assert prompt.messages == (USER,)
+
+
+@pytest.mark.parametrize(("others", "cut"), [({}, {0}), ({"finish_reason": "stop"}, set())])
+def test_a_finish_reason_overrules_a_column_named_truncated(others, cut):
+    assert find_cut_off({"truncated": True} | others, ["Hello"], {}) == cut
 
 
 FAILED = {"line": 1, "item": None, "code": "too_long", "message": "too long"}

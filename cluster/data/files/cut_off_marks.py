@@ -43,6 +43,8 @@ def find_cut_off(row: Mapping[str, Any], replies: Sequence[Any], columns: Column
         return found | _read_column(cell, named, (*_REASONS, *_TRUE), len(replies))
     found.update(i for i, turn in enumerate(last_turns) if _has_mark(turn))
     ignored = {normalize_name(name) for name, source in columns.items() if not source}
+    if row.get(FINISH_REASON):  # It is about the response. `truncated` may be about the prompt.
+        ignored.add("truncated")
     for key, cell in row.items():
         name = normalize_name(key)
         if name in ignored:

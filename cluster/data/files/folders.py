@@ -6,6 +6,7 @@ Names that start with "." or "_" are hidden, because writers use them for unfini
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections import deque
 from collections.abc import Callable, Collection
@@ -15,6 +16,7 @@ from typing import BinaryIO
 from cluster.data.files.decoding import DECOMPRESSORS
 from cluster.errors import InvalidInput
 
+_NOT_DATA = ("lost+found", "dataset_infos.json")
 _PACKED = f"(?:{'|'.join(map(re.escape, DECOMPRESSORS))})"
 _DATA = re.compile(rf"(?i)(?:\.parquet|\.(?:jsonl?|ndjson){_PACKED}?)$")
 _TABLE = re.compile(rf"(?i)\.[ct]sv{_PACKED}?$")
@@ -91,6 +93,7 @@ def select_data(
         return _list_shards(source, root, paths, open_file)
     names = sorted(path.relative_to(root) for path in paths if _has_rows(path))
     names = [name for name in names if not any(map(_is_hidden, name.parts))]
+    names = [name for name in names if name.name != "dataset_info.json"]
     # Beside other data, a table may be an export of the same rows, or a summary.
     data = [name for name in names if _DATA.search(name.name)]
     data = data or [name for name in names if _TABLE.search(name.name)]
@@ -109,7 +112,7 @@ def select_data(
 
 
 def _is_hidden(name: str) -> bool:
-    return name.startswith((".", "_"))
+    return name.startswith((".", "_")) or name in _NOT_DATA
 
 
 def _has_rows(path: Path) -> bool:
@@ -117,7 +120,8 @@ def _has_rows(path: Path) -> bool:
 
 
 def _reject_mixed_splits(source: str, names: list[Path]) -> None:
-    splits = {name: split for name in names if (split := _SPLIT.search(str(name)))}
+    shared = os.path.commonpath([name.parent for name in names])
+    splits = {n: split for n in names if (split := _SPLIT.search(str(n.relative_to(shared))))}
     training = [name for name, split in splits.items() if split["train"]]
     held_out = [name for name, split in splits.items() if not split["train"]]
     if training and held_out:

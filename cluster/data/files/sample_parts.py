@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from cluster.data.files.columns import Columns, first_value
+from cluster.data.files.columns import Columns, first_value, is_blank
 from cluster.data.files.cut_off_marks import find_cut_off
 from cluster.data.files.unread_columns import reject_unread_columns
 from cluster.data.results import catch_invalid
@@ -43,6 +43,11 @@ class SampleParts:
         return self.marks
 
 
+def _read_option(fields: Mapping[str, Any], name: str) -> Any:
+    value = deserialize(first_value(fields, name))
+    return None if isinstance(value, str) and is_blank(value) else value
+
+
 def read_parts(
     row: Mapping[str, Any],
     fields: Mapping[str, Any],
@@ -68,11 +73,11 @@ def read_parts(
     """
     if has_model:
         reject_unread_columns(row, columns, chats, sent)
-    tools = deserialize(first_value(fields, "tools"))
+    tools = _read_option(fields, "tools")
     saved = [] if tools or "tools" in columns else find_saved_tools(fields)
     return SampleParts(
         tools=saved or tools,
-        template_kwargs=deserialize(first_value(fields, "chat_template_kwargs")),
+        template_kwargs=_read_option(fields, "chat_template_kwargs"),
         are_tools_saved=bool(saved),
         marks=catch_invalid(find_cut_off, row, replies, columns),
     )
