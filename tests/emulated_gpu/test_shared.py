@@ -76,7 +76,7 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
     cache = (await replica.prompt_cache()).max_bytes
     print(f"\nlimit {limit}, ready {ready:.2f}, peak {peak:.2f}, cache {cache / GIB:.2f} GiB")
     assert peak <= limit <= 19.2
-    assert "lower it by 0.24" in describe_footprint(limit, torch.device("cuda"))
+    assert "lower it by 0.25" in describe_footprint(limit, torch.device("cuda"))
 
 
 def test_figure_a_small_model_keeps_its_footprint_through_its_longest_chat_and_sleep(tmp_path):
