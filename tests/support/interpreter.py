@@ -11,7 +11,12 @@ from cluster.engine.kernels import gpu
 def interpret_kernels(monkeypatch):
     """Run the kernels in Triton's interpreter, even if Triton was imported without it."""
     pytest.importorskip("triton")
-    from triton.runtime.interpreter import InterpretedFunction, _patch_lang
+    from triton.runtime.interpreter import (
+        InterpretedFunction,
+        InterpreterBuilder,
+        TensorHandle,
+        _patch_lang,
+    )
     from triton.runtime.jit import JITFunction
 
     def call(kernel, *args, **kwargs):
@@ -25,6 +30,12 @@ def interpret_kernels(monkeypatch):
     def load(name, original=gpu.load_kernel):
         return InterpretedFunction(original(name).fn)
 
+    def multiply(_, a, b, total, *__):
+        # In float32, numpy's BLAS rounds a row by its position in the tile. Tensor cores do not.
+        product = (a.data.astype("float64") @ b.data.astype("float64")).astype(total.data.dtype)
+        return TensorHandle(product + total.data, total.dtype.scalar)
+
+    monkeypatch.setattr(InterpreterBuilder, "create_dot", multiply)
     monkeypatch.setattr(JITFunction, "__call__", call)
     monkeypatch.setattr(gpu, "load_kernel", load)
 
