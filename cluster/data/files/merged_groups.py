@@ -69,7 +69,8 @@ def read_merged_groups(
         if difference := _name_difference(first, part.group):
             raise InvalidInput(
                 f"the row has the same `{groups}` as line {first.number}, but {difference}; give "
-                "each prompt its own group id"
+                "each prompt its own group id, or put only the shared messages in `prompt`, and "
+                "the rest in `completion`"
             )
         # One copy of its images and tools is held.
         shared = replace(part.group, prompt=first.prompt, tools=first.tools)
