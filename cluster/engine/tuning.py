@@ -84,7 +84,8 @@ def resolve_prefix_cache_bytes(
 
 def _count_graph_scratch_bytes(device: torch.device) -> int:
     """Return the memory that torch counts as free, although only CUDA graphs can use it."""
-    segments = (each for each in torch.cuda.memory_snapshot() if any(each["segment_pool_id"]))
+    snapshot = torch.cuda.memory_snapshot()  # type: ignore[no-untyped-call]
+    segments = (each for each in snapshot if any(each["segment_pool_id"]))
     own = (each for each in segments if each["device"] == (device.index or 0))
     return sum(each["total_size"] - each["allocated_size"] for each in own)
 
