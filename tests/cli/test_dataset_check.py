@@ -1,6 +1,7 @@
 """`serve --check --dataset` names the rows whose references the rules cannot use."""
 
 import json
+from contextlib import suppress
 
 import pytest
 from click.testing import CliRunner
@@ -85,8 +86,12 @@ def test_a_column_may_have_another_name(check):
     assert "where FIELD is answer" in check(table, "--dataset-field", "label=answer").stderr
 
 
-def test_a_reference_that_hangs_the_parser_is_unusable(check, monkeypatch):
+@pytest.mark.parametrize("is_interrupt_lost", [False, True])
+def test_a_reference_that_hangs_the_parser_is_unusable(check, monkeypatch, is_interrupt_lost):
     def hang(_):
+        with suppress(BaseException):
+            while is_interrupt_lost:
+                pass
         while True:
             pass
 
