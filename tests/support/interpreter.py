@@ -3,6 +3,7 @@
 import sys
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from cluster.engine.kernels import gpu
@@ -32,8 +33,9 @@ def interpret_kernels(monkeypatch):
 
     def multiply(_, a, b, total, *__):
         # In float32, numpy's BLAS rounds a row by its position in the tile. Tensor cores do not.
-        product = (a.data.astype("float64") @ b.data.astype("float64")).astype(total.data.dtype)
-        return TensorHandle(product + total.data, total.dtype.scalar)
+        with np.errstate(invalid="ignore"):
+            product = a.data.astype(np.float64) @ b.data.astype(np.float64)
+            return TensorHandle(product.astype(total.data.dtype) + total.data, total.dtype.scalar)
 
     monkeypatch.setattr(InterpreterBuilder, "create_dot", multiply)
     monkeypatch.setattr(JITFunction, "__call__", call)
