@@ -17,12 +17,12 @@ import ray
 from rich.console import Console
 from rich.table import Table
 
+from cluster.checkpoint import BUILT_IN_MODELS
 from cluster.config import ClusterConfig, EngineConfig
 from cluster.data.conversation import check_messages
 from cluster.data.files.formats import parse_prompt, parse_responses
 from cluster.data.files.jsonl import BrokenRow
 from cluster.data.files.reader import read_rows
-from cluster.engine.checkpoint import BUILT_IN_MODELS
 from cluster.errors import InvalidInput, RewardError
 from cluster.launch.serve.foreground import wait_until_signalled
 from cluster.launch.serve.local_cluster import local_service

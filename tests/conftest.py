@@ -235,7 +235,7 @@ def save_random_llama(folder: Path, width: int, n_layers: int) -> Path:
     import torch
     from transformers import AutoModelForSequenceClassification, AutoTokenizer, LlamaConfig
 
-    from cluster.engine.checkpoint import locate
+    from cluster.checkpoint import locate
 
     tokenizer: Any = AutoTokenizer.from_pretrained(locate("tiny"))
     config: Any = LlamaConfig(

@@ -15,7 +15,16 @@ from cluster.client.backend import RAY_BACKEND
 
 ROOT = Path(__file__).parents[1]
 BUILD = tomllib.loads((CLIENT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]
-WHOLE_PACKAGES = ("calls", "client", "config", "data", "integrations", "runtime")
+WHOLE_PACKAGES = (
+    "calls",
+    "checkpoint",
+    "client",
+    "config",
+    "data",
+    "encoding",
+    "integrations",
+    "runtime",
+)
 NAMES = ("score_file", "best_of_n_file", "dpo_pairs_file", "TopK", "PairRule")
 ENTRY_POINTS = {
     "cluster.__main__",

@@ -11,7 +11,7 @@ from support.serve_command import python
 DRIVER = "int cuDriverGetVersion(int *version) { *version = 13000; return 0; }"
 LOOK_FOR_GPUS = """
 import subprocess, sys
-from cluster.engine.gpu_diagnosis import is_gpu_expected
+from cluster.engine.device.gpu_diagnosis import is_gpu_expected
 from support.gpus import hide_gpus
 hide_gpus()
 print(is_gpu_expected())

@@ -13,7 +13,7 @@ CONFIGS: dict[str, tuple[str | None, str | None]] = {
     "serve": ("cluster.config:ClusterConfig", "serve.yaml"),
     "engine": ("cluster.config:EngineConfig", None),
     "rewards": ("cluster.config:RewardConfig", None),
-    "head": ("cluster.engine.heads.heads:Head", None),
+    "head": ("cluster.checkpoint.heads.heads:Head", None),
     "train": ("cluster.rlhf.config:TrainConfig", "train.yaml"),
     "ppo": ("cluster.rlhf.config:PpoRun", "ppo.yaml"),
     "raft": ("cluster.rlhf.config:RaftRun", "raft.yaml"),

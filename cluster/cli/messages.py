@@ -10,7 +10,7 @@ import click
 
 from cluster.errors import escape_controls
 
-PROGRESS_LOGGER = "cluster.engine.progress"
+PROGRESS_LOGGER = "cluster.progress"
 
 
 def echo(text: str, err: bool = False) -> None:

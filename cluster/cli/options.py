@@ -11,7 +11,7 @@ from cluster.cli.config_flags import collect_settings, setting_options
 from cluster.config import EngineConfig
 from cluster.config.loader import parse_config
 from cluster.config.model_choice import require_model
-from cluster.engine.threads import limit_torch_threads
+from cluster.threads import limit_torch_threads
 
 F = TypeVar("F", bound=Callable[..., Any])
 

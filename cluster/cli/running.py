@@ -22,10 +22,10 @@ from cluster.cli.options import (
     build_engine_config,
     engine_options_except,
 )
-from cluster.engine.threads import limit_torch_threads
 from cluster.installation import is_client_only
 from cluster.launch.running_service import open_service, open_service_or_job
 from cluster.runtime.names import APP
+from cluster.threads import limit_torch_threads
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -13,7 +13,7 @@ from cluster.config.judges import OWN_APP, JudgeConfig
 from cluster.config.loader import parse_config
 from cluster.doctor.check import Check, run_check
 from cluster.doctor.model import describe_shared_footprint, model_checks
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, RewardError
 from cluster.launch.serve.serve_config import iter_reward_apps, load_config_file
 from cluster.offline.plurals import format_count
@@ -64,7 +64,7 @@ def _describe_file(path: Path) -> str:
 
 
 def _check_labels(name: str, judge: JudgeConfig, engine: EngineConfig) -> Check:
-    from cluster.engine.label_mass import measure_label_mass  # importing torch takes seconds
+    from cluster.engine.verify.label_mass import measure_label_mass  # importing torch takes seconds
 
     encoder = ChatEncoder.load(engine)
     renderer = PromptRenderer(judge)

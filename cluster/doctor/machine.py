@@ -9,11 +9,11 @@ from importlib.metadata import version
 import torch
 
 from cluster.doctor.check import Check, run_check
-from cluster.engine.gpu_diagnosis import explain_unusable_gpu, read_driver_cuda
-from cluster.engine.invariance import has_bfloat16_instructions
-from cluster.engine.loading.memory import read_free_bytes
-from cluster.engine.progress import format_bytes
+from cluster.engine.device.cpu_features import has_bfloat16_instructions
+from cluster.engine.device.gpu_diagnosis import explain_unusable_gpu, read_driver_cuda
+from cluster.engine.weights.memory import read_free_bytes
 from cluster.launch.serve.ports import bind_free_port
+from cluster.progress import format_bytes
 from cluster.runtime.ray_session import (
     EXPORT_TOKEN,
     check_versions,

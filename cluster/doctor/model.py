@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import cache, partial
 
-from cluster.config import EngineConfig, find_conflicts
-from cluster.data.files.hub_status import hub_problem
-from cluster.doctor.check import Check, run_check
-from cluster.engine.checkpoint import (
+from cluster.checkpoint import (
     build_adapter_configs,
     find_base_model,
     has_own_head,
@@ -21,20 +18,23 @@ from cluster.engine.checkpoint import (
     reject_unreachable,
     resolve_custom_head,
 )
-from cluster.engine.checkpoint.formats import VLLM_BATCHES, needs_vllm_to_batch
-from cluster.engine.device import resolve_device
-from cluster.engine.encoding.adapter_encoding import require_same_encoding
-from cluster.engine.encoding.ambiguities import require_trained_input
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.encoding.preview import preview_input
-from cluster.engine.footprint import estimate_footprint_gib, require_weights_fit
-from cluster.engine.loading.load_checks import require_compatible_adapter, require_loadable
-from cluster.engine.loading.loading import check_tensors
-from cluster.engine.loading.memory import plan_memory
-from cluster.engine.memory_limit import describe_footprint
-from cluster.engine.progress import format_bytes
-from cluster.engine.score_revisions import compute_score_revision
+from cluster.checkpoint.formats import VLLM_BATCHES, needs_vllm_to_batch
+from cluster.config import EngineConfig, find_conflicts
+from cluster.data.files.hub_status import hub_problem
+from cluster.doctor.check import Check, run_check
+from cluster.encoding.adapter_encoding import require_same_encoding
+from cluster.encoding.ambiguities import require_trained_input
+from cluster.encoding.encoder import ChatEncoder
+from cluster.encoding.preview import preview_input
+from cluster.encoding.score_revisions import compute_score_revision
+from cluster.engine.device.memory_limit import describe_footprint
+from cluster.engine.device.selection import resolve_device
+from cluster.engine.startup.footprint import estimate_footprint_gib, require_weights_fit
+from cluster.engine.weights.load_checks import require_compatible_adapter, require_loadable
+from cluster.engine.weights.loading import check_tensors
+from cluster.engine.weights.memory import plan_memory
 from cluster.errors import ConfigError, RewardError
+from cluster.progress import format_bytes
 from cluster.types import Message
 
 TEST_CHAT = [Message(role="user", content="Hi"), Message(role="assistant", content="Hello!")]

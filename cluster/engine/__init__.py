@@ -1,23 +1,22 @@
 """The scoring engine for one device. It does not need Ray.
 
-It runs in a replica, or in any process that scores without a service. It may import `data` and the
-layers below it, but not `rewards`, Ray or an HTTP framework.
+It runs in a replica, or in any process that scores without a service. It may import `encoding` and
+the layers below it, but not `rewards`, Ray or an HTTP framework.
 
-A batch of token ids meets these files in order:
+These are its layers. Each may import only from the rows below its own:
 
-1. `Engine.score` (`engine.py`) divides it by adapter.
-2. `BatchScorer.start` (`batch_scorer.py`) packs it as a tree in which each shared prefix appears
-   once. Earlier prefixes come from the prefix cache.
-3. `PackedRewardModel.forward` (`engine/model/model.py`) runs the layers, and the head reads each
-   chat's last token.
-
-Importing this package sets OMP_WAIT_POLICY=PASSIVE, unless the user has set that variable. By
-default, OpenMP threads spin while they wait for one another, which on a busy machine takes the core
-from the thread they are waiting for. OpenMP reads the variable once, when torch is imported.
+| place               | job                                                                |
+|---------------------|--------------------------------------------------------------------|
+| `parity`, `verify`  | compare the engine with plain Transformers                         |
+| `offline`           | scores chats in the caller's process                               |
+| `engine`, `vllm`    | the entry points: load a model, and score token ids                |
+| `startup`           | builds a plan with self-checks, and sizes the memory               |
+| `forward`           | runs a plan on a batch                                             |
+| `invariance`        | finds the row counts at which matmuls give the same bits           |
+| `weights`           | loads, merges, shards and quantizes weights                        |
+| `kernels`           | attention, scans and the row-wise steps                            |
+| `batch`             | packs chats as a prefix tree, and pads it                          |
+| `device`            | the device, its memory and its drivers                             |
 """
 
-import os
-import sys
-
-if "torch" not in sys.modules:
-    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+import cluster.openmp  # noqa: F401

@@ -25,28 +25,28 @@ from typing import cast
 
 import numpy as np
 
+from cluster import progress
+from cluster.checkpoint import resolve_bos_policy, resolve_input_format, resolve_load_dtype
+from cluster.checkpoint.head_detection import resolve_custom_head
+from cluster.checkpoint.heads.heads import Head
+from cluster.checkpoint.model_files import download, pin
 from cluster.config import EngineConfig
-from cluster.engine import progress
-from cluster.engine.attention import GPU_KERNELS
-from cluster.engine.checkpoint import resolve_bos_policy, resolve_input_format, resolve_load_dtype
-from cluster.engine.checkpoint.head_detection import resolve_custom_head
-from cluster.engine.checkpoint.model_files import download, pin
-from cluster.engine.device import resolve_device
-from cluster.engine.encoding.ambiguities import require_trained_input
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.encoding.preview import preview_input
-from cluster.engine.environment import set_variable
-from cluster.engine.heads.heads import Head
-from cluster.engine.images.reference import build_test_chat
-from cluster.engine.loading.load_checks import require_loadable
-from cluster.engine.loading.loading import check_tensors
-from cluster.engine.loading.memory import estimate_weight_bytes, plan_memory, read_free_bytes
+from cluster.encoding.ambiguities import require_trained_input
+from cluster.encoding.encoder import ChatEncoder
+from cluster.encoding.preview import preview_input
+from cluster.engine.device.environment import set_variable
+from cluster.engine.device.selection import resolve_device
+from cluster.engine.kernels.attention import GPU_KERNELS
+from cluster.engine.kernels.recurrence.layers import avoid_fla_in_float32
 from cluster.engine.offline import OfflineScorer
-from cluster.engine.parity_chats import CHATS
-from cluster.engine.published_scores import compare_with_published
-from cluster.engine.recurrence.layers import avoid_fla_in_float32
-from cluster.engine.reference import NotScored, PipelineReward, Recipe, TransformersReference
-from cluster.engine.self_checks.trials import disable_tf32
+from cluster.engine.startup.self_checks.trials import disable_tf32
+from cluster.engine.verify.image_reference import build_test_chat
+from cluster.engine.verify.parity_chats import CHATS
+from cluster.engine.verify.published_scores import compare_with_published
+from cluster.engine.verify.reference import NotScored, PipelineReward, Recipe, TransformersReference
+from cluster.engine.weights.load_checks import require_loadable
+from cluster.engine.weights.loading import check_tensors
+from cluster.engine.weights.memory import estimate_weight_bytes, plan_memory, read_free_bytes
 from cluster.errors import ModelRefused, RewardError
 from cluster.types import Chat, ChatWithTools, Encoding, ModelInfo, Score, Stored
 

@@ -31,7 +31,7 @@ class PolicyTokens:
         stop_ids: Iterable[int] = (),
         eos_ids: Iterable[int] | None = None,
     ) -> None:
-        from cluster.engine.encoding.policy import build_policy_parser
+        from cluster.encoding.policy import build_policy_parser
 
         if template:
             tokenizer = copy.copy(tokenizer)
@@ -53,7 +53,7 @@ class PolicyTokens:
 @lru_cache(maxsize=4)
 def load_policy_tokens(name: str) -> PolicyTokens:
     """Load the tokenizer of a policy's Hub name or folder. Raises ConfigError."""
-    from cluster.engine.encoding.policy import find_eos_ids, find_stop_ids, load_policy_tokenizer
+    from cluster.encoding.policy import find_eos_ids, find_stop_ids, load_policy_tokenizer
 
     find_converter(name)  # This loads the tokenizer under a lock.
     tokenizer = load_policy_tokenizer(name)

@@ -226,7 +226,7 @@ def _remove_unseen_prefill(converter: Converter, prompt: str, seen: str) -> str:
 @lru_cache(maxsize=4)
 def _load_tokenizer(checkpoint: str | None, policy: str) -> Any:
     """Return the tokenizer of slime's ids, which is the checkpoint's even if `policy` differs."""
-    from cluster.engine.encoding.policy import load_policy_tokenizer
+    from cluster.encoding.policy import load_policy_tokenizer
 
     try:
         return load_policy_tokenizer(checkpoint or policy)

@@ -139,7 +139,7 @@ def _find_switch(policy: PolicyTokens, follows_tool: bool) -> str | None:
     """Return a variable that changes how a response is read, by trying the template's own words."""
     from jinja2 import Environment
 
-    from cluster.engine.encoding.template_roles import list_template_sources
+    from cluster.encoding.template_roles import list_template_sources
 
     source = "".join(list_template_sources(policy.tokenizer))
     names = {text for _, kind, text in Environment().lex(source) if kind == "name"}

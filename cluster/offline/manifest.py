@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from cluster import __version__
+from cluster.checkpoint.revisions import LOCAL_REVISION_PREFIX
 from cluster.data.files.input_files import InputDigest
 from cluster.data.files.jsonl import atomic_writer
 from cluster.data.files.manifest_migration import HAS_ADAPTER_REVISIONS, migrate
-from cluster.engine.checkpoint.revisions import LOCAL_REVISION_PREFIX
 from cluster.errors import ConfigError
 
 NAME = "made_from.json"

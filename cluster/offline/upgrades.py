@@ -12,10 +12,10 @@ from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from cluster.checkpoint import resolve_custom_head
 from cluster.config import EngineConfig
 from cluster.data.files.groups import Prompt
-from cluster.engine.checkpoint import resolve_custom_head
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.offline.manifest import is_commit, read_manifest
 from cluster.offline.runs import Say
 from cluster.types import Encoding, Message

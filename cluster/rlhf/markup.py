@@ -16,8 +16,8 @@ from typing import Any
 from cluster.data.response import split_reasoning
 from cluster.data.text.grammar import compile_alternatives
 from cluster.data.text.reasoning import REASONING_TAGS
-from cluster.engine.encoding.rendering import render
-from cluster.engine.encoding.template_roles import list_template_sources
+from cluster.encoding.rendering import render
+from cluster.encoding.template_roles import list_template_sources
 from cluster.rlhf.turn_end import ANSWER, ASKED, REASONED, REASONING
 
 

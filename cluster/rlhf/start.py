@@ -9,13 +9,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
+from cluster.checkpoint import compute_revision, pin
 from cluster.config import EngineConfig, split_revision
 from cluster.config.model_choice import TEST_MODEL, require_model
 from cluster.data.files.groups import Prompt, Reject, Rejects, prompt_to_answer, read_prompts
 from cluster.data.files.input_files import STDIN
 from cluster.data.files.reader import usable_rows
 from cluster.data.transforms import check
-from cluster.engine.checkpoint import compute_revision, pin
 from cluster.errors import ConfigError, RewardError, TooLong
 from cluster.offline.identity import ScorerIdentity
 from cluster.offline.manifest import finished, read_manifest

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
+from cluster.checkpoint import locate
 from cluster.data.files.groups import Prompt
 from cluster.data.files.jsonl import atomic_folder
-from cluster.engine.checkpoint import locate
 from cluster.rlhf.config import SftConfig
 from cluster.rlhf.policy import Example, Policy, fine_tune
 from cluster.rlhf.toy_preferences import Split, generated_groups, of_each

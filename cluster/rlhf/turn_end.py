@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
 
-from cluster.engine.encoding.rendering import render
+from cluster.encoding.rendering import render
 
 # No template contains these words, so they locate the parts of a rendered chat.
 _QUESTION = "zqxquestion"

@@ -32,7 +32,7 @@ from node_autoscaler import single_node
 from soak_job import iter_groups
 
 import cluster
-from cluster.engine.encoding.tokenizer import import_transformers_without_torch
+from cluster.encoding.tokenizer import import_transformers_without_torch
 from cluster.launch.serve.local_cluster import free_port
 from cluster.runtime.names import APP, NAMESPACE
 from cluster.runtime.placement import list_nodes

@@ -37,9 +37,9 @@ from cluster.data.files.jsonl import Row, to_json_line
 from cluster.data.response import parse_response
 from cluster.data.results import catch_invalid
 from cluster.data.text.query import split_query
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.encoding.policy import build_policy_parser
-from cluster.engine.encoding.tokenizer import load_tokenizer
+from cluster.encoding.encoder import ChatEncoder
+from cluster.encoding.policy import build_policy_parser
+from cluster.encoding.tokenizer import load_tokenizer
 from cluster.errors import RewardError
 from cluster.rewards.judges.verdict import VerdictParser
 from cluster.serving.http.dialects.table import ENDPOINTS

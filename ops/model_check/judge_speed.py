@@ -25,7 +25,7 @@ import transformers
 
 from cluster import ClusterConfig, HttpClient
 from cluster.config.loader import parse_config
-from cluster.engine.packing import count_common_prefix
+from cluster.data.common_prefix import count_common_prefix
 from cluster.launch.serve.local_cluster import free_port, local_service
 
 N_RESPONSES = 8

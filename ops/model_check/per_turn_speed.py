@@ -9,7 +9,7 @@ from typing import Any
 from cluster import ChatWithTools, EngineConfig
 from cluster.data.sample import Sample
 from cluster.data.turns import encode_samples
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 
 TOOL = {"type": "function", "function": {"name": "search", "description": "Search the web."}}
 

@@ -25,8 +25,8 @@ sys.path.insert(0, str(ROOT / "tests"))
 
 from support.public_templates import CHATS, outcome, sources, with_template  # noqa: E402
 
-from cluster.engine.checkpoint import locate  # noqa: E402
-from cluster.engine.encoding.encoder import ChatEncoder  # noqa: E402
+from cluster.checkpoint import locate  # noqa: E402
+from cluster.encoding.encoder import ChatEncoder  # noqa: E402
 from cluster.errors import ModelRefused  # noqa: E402
 
 COLUMNS = {

@@ -11,8 +11,8 @@ from support import client_only
 from support.serve_command import TEST_TIMEOUT_S, own_environment, ray_node, run, started
 from trainers import reference
 
+from cluster.checkpoint.model_files import locate
 from cluster.cli import CLIENT_COMMANDS
-from cluster.engine.checkpoint.model_files import locate
 from cluster.launch.serve.local_cluster import free_port
 
 SERVE = ["serve", "tiny", "--device=cpu", "--dtype=float32"]
@@ -44,7 +44,7 @@ main(["doctor", "reward"])
 """
 POLICIES = """
 import sys
-from cluster.engine.encoding.policy import load_policy
+from cluster.encoding.policy import load_policy
 
 print(type(load_policy(sys.argv[1])).__name__)
 load_policy("tiny")

@@ -11,7 +11,7 @@ from support.groups import read_lines
 
 from cluster import EngineConfig, OfflineScorer
 from cluster.cli import main
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.types import SCORING_VERSION
 
 LONG = "word " * 100

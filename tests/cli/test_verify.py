@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import main
-from cluster.engine.reference import NotScored, PipelineReward, TransformersReference
+from cluster.engine.verify.reference import NotScored, PipelineReward, TransformersReference
 
 
 def test_agreement_is_printed_chat_by_chat_with_status_0(random_checkpoint):

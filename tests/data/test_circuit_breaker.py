@@ -8,7 +8,7 @@ from support.http import made_score
 
 from cluster import rewards_of
 from cluster.data.failures import CircuitBreaker
-from cluster.engine.memory_errors import make_memory_error
+from cluster.engine.device.memory_errors import make_memory_error
 from cluster.errors import ConfigError, InvalidInput, NotFinite, ScoringFailed, TooLong
 from cluster.integrations.policy_text import score_samples_async
 from cluster.rewards.groups import make_lone_member_error

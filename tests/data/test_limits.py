@@ -16,7 +16,7 @@ from cluster.data.conversation import Reader
 from cluster.data.files.jsonl import BrokenRow, Row
 from cluster.data.files.reader import read_rows
 from cluster.data.limits import MAX_MESSAGES, MAX_NESTING, MAX_TOOLS, MAX_VALUES
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput
 from cluster.integrations.samples import add_tools, build_conversation
 

@@ -12,7 +12,7 @@ from support.scoring import group, rewards, unrelated
 
 from cluster import EngineConfig
 from cluster.engine.engine import Engine
-from cluster.engine.footprint import estimate_footprint_gib
+from cluster.engine.startup.footprint import estimate_footprint_gib
 
 
 @pytest.mark.cards("H100")

@@ -35,7 +35,7 @@ def has_replica_thread():
 @pytest.fixture(autouse=True)
 def _empty_gpu():
     """Free earlier tests' memory. A replica lives until its threads drop their last calls."""
-    from cluster.engine.host_memory import release_cuda_cache
+    from cluster.engine.device.host_memory import release_cuda_cache
 
     end = time.monotonic() + 10  # A failed test's traceback keeps its replica for longer.
     while has_replica_thread() and time.monotonic() < end:
@@ -68,4 +68,4 @@ def llama_8b(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def _large_host(monkeypatch):
     """Emulated pinned memory is never written, so it may exceed this machine's."""
-    monkeypatch.setattr("cluster.engine.host_memory.read_free_host_bytes", lambda _: 2**40)
+    monkeypatch.setattr("cluster.engine.device.host_memory.read_free_host_bytes", lambda _: 2**40)

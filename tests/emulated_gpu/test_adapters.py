@@ -17,7 +17,7 @@ from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from cluster import EngineConfig
 from cluster.engine.engine import Engine
-from cluster.engine.footprint import estimate_footprint_gib
+from cluster.engine.startup.footprint import estimate_footprint_gib
 
 peft = pytest.importorskip("peft")
 pytestmark = [pytest.mark.cards("H100"), pytest.mark.usefixtures("_unlimited")]

@@ -21,10 +21,10 @@ from support.emulated_gpu.loader_threads import SeededThreads
 from support.scoring import group, rewards, unrelated
 
 from cluster import EngineConfig
+from cluster.engine.device.host_memory import release_cuda_cache
 from cluster.engine.engine import Engine
-from cluster.engine.footprint import describe_max_tokens_saving, estimate_footprint_gib
-from cluster.engine.host_memory import release_cuda_cache
-from cluster.engine.model.model import PackedRewardModel
+from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.startup.footprint import describe_max_tokens_saving, estimate_footprint_gib
 from cluster.errors import ModelRefused
 
 pytestmark = [pytest.mark.cards("H100"), pytest.mark.usefixtures("_unlimited")]

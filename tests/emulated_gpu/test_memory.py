@@ -12,7 +12,7 @@ from support.scoring import group, load_engine, rewards, unrelated
 from support.serving import SHIPPED
 
 from cluster import Encoding, EngineConfig
-from cluster.engine.prefix_cache import RECOVERY_CALLS
+from cluster.engine.forward.prefix_cache import RECOVERY_CALLS
 from cluster.serving.replica.backends import EngineFactory
 from cluster.serving.replica.replica import Replica
 from cluster.types import EncodedBatch

@@ -64,7 +64,7 @@ def test_a_packed_model_loads_and_scores_where_torch_prefers_a_broken_cudnn(tmp_
 
 @pytest.mark.cards("H100", "real")
 def test_selecting_cublaslt_prints_no_warning():
-    script = "from cluster.engine.invariance import forbid_split_k; forbid_split_k(); import torch"
+    script = "from cluster.engine.device import cublas; cublas.forbid_split_k(); import torch"
     command = [
         sys.executable,
         "-c",

@@ -14,9 +14,9 @@ from support.checkpoints import save_adapter
 from support.scoring import alone, load_engine, rewards
 
 from cluster import Encoding, Score
-from cluster.engine.device import read_gpu_uuids
-from cluster.engine.host_memory import release_cuda_cache
-from cluster.engine.model.model import PackedRewardModel
+from cluster.engine.device.host_memory import release_cuda_cache
+from cluster.engine.device.selection import read_gpu_uuids
+from cluster.engine.forward.model import PackedRewardModel
 
 pytestmark = pytest.mark.cards("real")
 SETTINGS = {"device": "cuda", "head_dtype": "float32", "prompt_cache_mib": 256}

@@ -19,7 +19,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from cluster import EngineConfig
-from cluster.engine.footprint import estimate_footprint_gib
+from cluster.engine.startup.footprint import estimate_footprint_gib
 
 pytestmark = pytest.mark.cards("H100")
 RECIPES = Path(__file__).parents[2] / "ops/examples/recipes"

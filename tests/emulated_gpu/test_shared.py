@@ -18,8 +18,8 @@ from support.host_copies import list_copies
 from support.scoring import group, load_engine, rewards, unrelated
 
 from cluster import EngineConfig, Score
-from cluster.engine.footprint import estimate_footprint_gib
-from cluster.engine.memory_limit import describe_footprint
+from cluster.engine.device.memory_limit import describe_footprint
+from cluster.engine.startup.footprint import estimate_footprint_gib
 from cluster.errors import ModelRefused
 from cluster.lab.gpu_check.shared_gpu import check_limit
 from cluster.serving.replica.coordinator import ReplicaCoordinator
@@ -263,7 +263,9 @@ async def test_a_replica_that_restarts_asleep_takes_nothing_and_reports_a_full_g
 def test_replicas_that_have_scored_other_chats_share_their_sleeping_weights(tmp_path, monkeypatch):
     model = save_sparse_checkpoint(tmp_path, **QWEN3_06B | {"num_hidden_layers": 2})
     size = (tmp_path / "model.safetensors").stat().st_size
-    monkeypatch.setattr("cluster.engine.host_memory.read_free_host_bytes", lambda _: 14 * size)
+    monkeypatch.setattr(
+        "cluster.engine.device.host_memory.read_free_host_bytes", lambda _: 14 * size
+    )
     monkeypatch.setattr("cluster.serving.replica.host_budget.get_lock_folder", lambda: tmp_path)
     config = EngineConfig(model=model, device="cuda", max_tokens=1024)
     engines = [SharedGpuFactory(8)(config) for _ in range(2)]

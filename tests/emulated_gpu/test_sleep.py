@@ -123,7 +123,7 @@ async def test_values_from_overwritten_files_never_score_on_a_full_host(
     adapter = Path(save_adapter(tmp_path / "adapter", model, task_type="SEQ_CLS"))
     replica = await start(model, adapters={"a": str(adapter)})
     old = await score(replica, "a")
-    monkeypatch.setattr("cluster.engine.host_memory.read_free_host_bytes", lambda _: 0)
+    monkeypatch.setattr("cluster.engine.device.host_memory.read_free_host_bytes", lambda _: 0)
     await set_sleep(replica, 1)
     for file in (model / "model.safetensors", adapter / "adapter_model.safetensors"):
         content = file.read_bytes()
@@ -154,7 +154,7 @@ async def test_values_that_are_overwritten_while_a_reload_waits_never_score(
     replica = await start(model, load)
     old = await score(replica)
 
-    monkeypatch.setattr("cluster.engine.host_memory.read_free_host_bytes", lambda _: 0)
+    monkeypatch.setattr("cluster.engine.device.host_memory.read_free_host_bytes", lambda _: 0)
     await set_sleep(replica, 1)
     asleep_bytes = torch.cuda.memory_reserved()
 

@@ -13,14 +13,14 @@ from transformers import AutoModelForSequenceClassification
 
 from cluster import EngineConfig, OfflineScorer
 from cluster.calls.weight_chunks import pack_into_chunks
-from cluster.engine.attention import varlen
+from cluster.engine.device.memory_limit import CONTEXT_BYTES, GIB
 from cluster.engine.engine import Engine
-from cluster.engine.footprint import estimate_footprint_gib
-from cluster.engine.memory_limit import CONTEXT_BYTES, GIB
-from cluster.engine.model.llama_layers import LlamaLayers
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.prefix_cache import count_bytes_per_token
-from cluster.engine.self_checks import are_fused_layers_accurate, check_packing
+from cluster.engine.forward.llama_layers import LlamaLayers
+from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.prefix_cache import count_bytes_per_token
+from cluster.engine.kernels.attention import varlen
+from cluster.engine.startup.footprint import estimate_footprint_gib
+from cluster.engine.startup.self_checks import are_fused_layers_accurate, check_packing
 
 CHATS = [
     replace(chat, input_ids=chat.input_ids + 6)  # Without the pad token.
@@ -94,7 +94,7 @@ def test_a_chat_beyond_the_token_budget_keeps_its_bits(random_checkpoint):
 def test_the_float32_checks_find_a_fault_of_1_percent_without_copying_weights(
     random_checkpoint, monkeypatch
 ):
-    monkeypatch.setattr("cluster.engine.model.merged_linear.UPCAST_VALUES", 3000)
+    monkeypatch.setattr("cluster.engine.weights.merged_linear.UPCAST_VALUES", 3000)
     model = PackedRewardModel.load(EngineConfig(model=str(random_checkpoint), device="cuda"))
     before = {name: (x.data_ptr(), x.cpu()) for name, x in model.module.state_dict().items()}
 

@@ -9,7 +9,7 @@ from support.seeing import PlainModel, draw, save_seeing_model, turn
 
 from cluster import EngineConfig, OfflineScorer
 from cluster.engine.engine import Engine
-from cluster.engine.footprint import estimate_footprint_gib
+from cluster.engine.startup.footprint import estimate_footprint_gib
 
 SAID = turn("assistant", "A shape.")
 CHATS = [

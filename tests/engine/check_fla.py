@@ -7,7 +7,7 @@ import pytest
 import torch
 from support.scans import branching_chats, compare_with_torch_scan, run_scan
 
-from cluster.engine.recurrence import chunked
+from cluster.engine.kernels.recurrence import chunked
 
 CHATS = branching_chats((40, 130))
 

@@ -1,4 +1,4 @@
-"""Fixtures for the engines, encoders and tokenizers that several test files share."""
+"""Fixtures for the engines and kernels that several test files share."""
 
 from functools import cache, partial, wraps
 
@@ -7,12 +7,8 @@ import torch
 from support import tree_kernels
 from support.scoring import load_engine
 from support.varlen import emulated
-from transformers import AutoTokenizer
 
-from cluster import EngineConfig
 from cluster.cores import count_cores
-from cluster.engine.checkpoint import locate
-from cluster.engine.encoding.encoder import ChatEncoder
 
 KERNEL_TEST_FILES = ("attention", "fp8", "kernels", "llama_layers", "numerics", "prefix_cache")
 MAX_THREADS = 4
@@ -33,17 +29,6 @@ def _all_threads(request):
 def load(random_checkpoint):
     """Return a function that loads the random checkpoint, once per combination of settings."""
     return cache(partial(load_engine, random_checkpoint))
-
-
-@pytest.fixture(scope="session")
-def tiny():
-    """Return the encoder of the built-in model."""
-    return ChatEncoder.load(EngineConfig(model="tiny"))
-
-
-@pytest.fixture(scope="session")
-def tiny_tokenizer():
-    return AutoTokenizer.from_pretrained(locate("tiny"))
 
 
 @pytest.fixture

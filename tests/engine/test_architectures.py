@@ -11,7 +11,7 @@ from support.blas import skip_if_blas_rounds_by_row_position
 from support.scoring import load_engine, rewards
 from transformers import LlamaForSequenceClassification
 
-from cluster.engine.self_checks import packing, reduced_model, trials
+from cluster.engine.startup.self_checks import packing, reduced_model, trials
 from cluster.errors import ModelRefused
 
 SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "pages" / "architectures.py")

@@ -11,10 +11,11 @@ from hypothesis import example
 from support.scoring import for_mixes, group, unrelated, with_cached_keys
 from transformers import AttentionInterface
 
-from cluster.engine.attention import LayerAttention, load_backend, tiled, varlen
-from cluster.engine.attention.chains import list_context_ranges
-from cluster.engine.native import find_compiler, has_features
-from cluster.engine.packing import pack
+from cluster.engine.batch.packing import pack
+from cluster.engine.device.cpu_features import has_features
+from cluster.engine.kernels.attention import LayerAttention, load_backend, tiled, varlen
+from cluster.engine.kernels.attention.chains import list_context_ranges
+from cluster.engine.kernels.native import find_compiler
 from cluster.errors import ConfigError
 
 pytestmark = pytest.mark.usefixtures("varlen_calls")

@@ -15,8 +15,8 @@ from support.scoring import alone, load_engine, rewards
 from cluster import ChatWithTools, EngineConfig, OfflineScorer, verify
 from cluster.data.judge_input import JudgeInput
 from cluster.doctor import model_checks
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.known_answers import CHATS
+from cluster.encoding.encoder import ChatEncoder
+from cluster.engine.device.known_answers import CHATS
 from cluster.errors import ConfigError, InvalidInput, ModelRefused, TooLong
 from cluster.types import Packed
 

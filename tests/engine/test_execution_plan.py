@@ -11,14 +11,14 @@ from support.varlen import emulated
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from cluster.engine import execution_plan
-from cluster.engine.attention import LayerAttention, varlen
-from cluster.engine.attention_choice import select_for_ranks
+from cluster.engine.forward.model import PackedRewardModel
 from cluster.engine.invariance import probing
 from cluster.engine.kernels import gpu
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.self_checks import fused_layers
-from cluster.engine.self_checks.attention_kernel import AttentionCall
+from cluster.engine.kernels.attention import LayerAttention, varlen
+from cluster.engine.startup import execution_plan
+from cluster.engine.startup.attention_choice import select_for_ranks
+from cluster.engine.startup.self_checks import fused_layers
+from cluster.engine.startup.self_checks.attention_kernel import AttentionCall
 from cluster.errors import ModelRefused
 from cluster.lab.bench import models
 

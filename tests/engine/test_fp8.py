@@ -14,7 +14,7 @@ from transformers import AutoModelForSequenceClassification
 
 from cluster import Encoding, EngineConfig, verify
 from cluster.cli import main
-from cluster.engine.loading.memory import estimate_weight_bytes
+from cluster.engine.weights.memory import estimate_weight_bytes
 from cluster.errors import ModelRefused
 from cluster.serving.state.published_weights import Published
 

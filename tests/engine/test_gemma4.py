@@ -14,8 +14,8 @@ from support.scoring import group, load_engine
 from transformers import AutoModelForCausalLM
 
 from cluster import EngineConfig
-from cluster.engine.footprint import estimate_footprint_gib
-from cluster.engine.self_checks import reduced_model
+from cluster.engine.startup.footprint import estimate_footprint_gib
+from cluster.engine.startup.self_checks import reduced_model
 from cluster.errors import ModelRefused
 from cluster.rlhf.training.model import _make_trainable
 

@@ -10,12 +10,12 @@ from support.scoring import BF16_BOUND, alone, for_mixes, group, load_engine, re
 from support.varlen import engine_as_on_gpu
 
 from cluster import Encoding
-from cluster.engine.attention import list_gpu_kernels, load_backend, load_training_backend
-from cluster.engine.fp8 import quantize
-from cluster.engine.host_memory import release_cuda_cache
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.packing import pack
-from cluster.engine.padding import pad_rows
+from cluster.engine.batch.packing import pack
+from cluster.engine.batch.padding import pad_rows
+from cluster.engine.device.host_memory import release_cuda_cache
+from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.kernels.attention import list_gpu_kernels, load_backend, load_training_backend
+from cluster.engine.weights.fp8 import quantize
 from cluster.lab.bench import models
 
 needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs CUDA and TEST_GPU=1")
@@ -141,7 +141,7 @@ def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load,
     engine = load(numerics="fast", device="cpu", compute="model")
     monkeypatch.setattr(PackedRewardModel, "device", torch.device("cuda"))
     monkeypatch.setattr(torch.cuda, "get_device_capability", Mock(side_effect=InterruptedError))
-    monkeypatch.setattr("cluster.engine.model.model.upload_together", Mock())
+    monkeypatch.setattr("cluster.engine.forward.model.upload_together", Mock())
     with pytest.raises(InterruptedError):
         engine.score(unrelated(5))
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from cluster import EngineConfig
-from cluster.engine import gpu_diagnosis
+from cluster.engine.device import gpu_diagnosis
 from cluster.engine.engine import Engine
 from cluster.errors import ConfigError
 from cluster.serving.replica.backends import EngineFactory, VllmFactory

@@ -8,8 +8,8 @@ import pytest
 import torch
 from support.host_copies import list_copies
 
-from cluster.engine import host_memory
-from cluster.engine.host_memory import HostMemory
+from cluster.engine.device import host_memory
+from cluster.engine.device.host_memory import HostMemory
 
 MIB = 2**20
 

@@ -12,16 +12,16 @@ from support.permissions import UNPRIVILEGED_PYTHON
 from support.serve_command import run
 
 from cluster import EngineConfig
-from cluster.engine import kernel_cache
-from cluster.engine.kernel_cache import ensure_cache_folder, ensure_triton_cache
-from cluster.engine.native import find_compiler
+from cluster.engine.device import kernel_cache
+from cluster.engine.device.kernel_cache import ensure_cache_folder, ensure_triton_cache
+from cluster.engine.kernels.native import find_compiler
 from cluster.serving.replica.replica import Replica
 
 USE_BOTH_CACHES = """
 import pathlib, sys
 from triton.runtime.cache import get_cache_manager
 from cluster.engine.kernels.gpu import load_kernel
-from cluster.engine.native import load_library
+from cluster.engine.kernels.native import load_library
 print(load_library(pathlib.Path(sys.argv[1]), ()).answer())
 load_kernel("rotate")
 print(get_cache_manager("00" * 32).put("text", "name"))

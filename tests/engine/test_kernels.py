@@ -11,10 +11,10 @@ from transformers.models.gemma3.modeling_gemma3 import Gemma3RMSNorm
 from transformers.models.gemma4.modeling_gemma4 import Gemma4RMSNorm
 from transformers.models.qwen3.modeling_qwen3 import Qwen3RMSNorm, apply_rotary_pos_emb
 
+from cluster.engine.device.cpu_features import has_features
+from cluster.engine.forward.compiled import has_compiler
+from cluster.engine.forward.llama_layers import build_fused_layers
 from cluster.engine.kernels import cpu, eager, gpu, list_supported_kernels, load_kernels
-from cluster.engine.model.compiled import has_compiler
-from cluster.engine.model.llama_layers import build_fused_layers
-from cluster.engine.native import has_features
 
 EPS = 1e-2
 """Large enough that a kernel which ignores it fails."""

@@ -6,11 +6,12 @@ import pytest
 import torch
 
 from cluster import EngineConfig
-from cluster.engine.attention import tiled
-from cluster.engine.device import compute_dtype
-from cluster.engine.kernel_cache import ensure_cache_folder
+from cluster.engine.device.cpu_features import has_features
+from cluster.engine.device.kernel_cache import ensure_cache_folder
+from cluster.engine.device.selection import compute_dtype
 from cluster.engine.kernels import load_kernels
-from cluster.engine.native import find_compiler, has_features, load_library
+from cluster.engine.kernels.attention import tiled
+from cluster.engine.kernels.native import find_compiler, load_library
 
 needs_compiler = pytest.mark.skipif(find_compiler() is None, reason="needs a C++ compiler")
 

@@ -24,12 +24,14 @@ from support.scoring import (
 )
 
 from cluster import Encoding, EngineConfig
-from cluster.engine import execution_plan, invariance
-from cluster.engine.device import compute_dtype
-from cluster.engine.invariance import bucket_sizes, cublas, probing
-from cluster.engine.packing import pack
-from cluster.engine.padding import pad_rows
-from cluster.engine.self_checks import batch_invariance
+from cluster.engine import invariance
+from cluster.engine.batch.packing import pack
+from cluster.engine.batch.padding import pad_rows
+from cluster.engine.device import cublas
+from cluster.engine.device.selection import compute_dtype
+from cluster.engine.invariance import bucket_sizes, probing
+from cluster.engine.startup import execution_plan
+from cluster.engine.startup.self_checks import batch_invariance
 
 FLOAT32_BOUND = 1e-5
 DTYPE_SETTINGS = [{}, {"compute": "model"}, {"dtype": "float32"}]

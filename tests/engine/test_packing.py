@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from support.scoring import mixes, with_cached_keys
 
 from cluster import Encoding
-from cluster.engine.attention.chains import list_context_ranges
-from cluster.engine.packing import group_by_token_budget, pack
+from cluster.engine.batch.packing import group_by_token_budget, pack
+from cluster.engine.kernels.attention.chains import list_context_ranges
 
 NUMERICS = ["reference", "invariant", "fast"]
 every_numerics = pytest.mark.parametrize("numerics", NUMERICS)

@@ -5,8 +5,8 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 from cluster import EngineConfig, OfflineScorer, rewards_of
-from cluster.engine.checkpoint import locate
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.checkpoint import locate
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput
 
 CHAT = ("What is 7 + 5?", "7 + 5 = 12")

@@ -10,11 +10,12 @@ from support.checkpoints import edit_config
 from support.model_info import model_info
 
 from cluster import EngineConfig, OfflineScorer, verify
+from cluster.checkpoint import InputFormat, locate
 from cluster.config import FakeGpuConfig
-from cluster.engine import parity, self_checks
-from cluster.engine.checkpoint import InputFormat, locate
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.published_scores import PUBLISHED, Published
+from cluster.engine import parity
+from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.startup import self_checks
+from cluster.engine.verify.published_scores import PUBLISHED, Published
 from cluster.errors import ModelRefused
 from cluster.serving.replica.backends import get_backend_factory
 
@@ -156,7 +157,7 @@ def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(
     assert "--bos template" in stripped.recipes[1]
 
     wrong = InputFormat(bos="strip")
-    monkeypatch.setattr("cluster.engine.encoding.encoder.resolve_input_format", lambda _: wrong)
+    monkeypatch.setattr("cluster.encoding.encoder.resolve_input_format", lambda _: wrong)
     assert not verify(config).passed
 
 

@@ -11,8 +11,8 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from cluster import EngineConfig, OfflineScorer, verify
-from cluster.engine.recurrence import delta_rules
-from cluster.engine.self_checks.trials import disable_tf32
+from cluster.engine.kernels.recurrence import delta_rules
+from cluster.engine.startup.self_checks.trials import disable_tf32
 
 BACKENDS = torch.backends
 SETTINGS = (BACKENDS.cuda.matmul, BACKENDS.cudnn.conv, BACKENDS.mkldnn.matmul, BACKENDS.mkldnn.conv)

@@ -11,7 +11,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from cluster import ChatWithTools, EngineConfig, OfflineScorer
 from cluster.cli import main
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.engine.engine import Engine
 from cluster.errors import InvalidInput, TooLong
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.scoring import for_mixes, group, load_engine, rewards, unrelated
 
 from cluster import Encoding, Score
-from cluster.engine.transfers import Download
+from cluster.engine.device.transfers import Download
 from cluster.errors import NotFinite
 
 SETTINGS = {"token_budget": 128, "head_dtype": "float32", "device": "cpu"}

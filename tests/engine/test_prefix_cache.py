@@ -11,8 +11,9 @@ from support.architectures import save_random
 from support.scoring import BF16_BOUND, alone, for_mixes, forwards, group, load_engine, rewards
 
 from cluster import Encoding, EngineConfig
-from cluster.engine import prefix_tree, tuning
-from cluster.engine.prefix_cache import CachedForward, PrefixCache
+from cluster.engine.forward import prefix_tree
+from cluster.engine.forward.prefix_cache import CachedForward, PrefixCache
+from cluster.engine.startup import tuning
 from cluster.errors import NotFinite
 
 FAST = {"numerics": "fast", "min_shared_tokens": 1}

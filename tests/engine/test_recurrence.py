@@ -18,12 +18,12 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from cluster import Encoding
 from cluster.calls.weight_chunks import pack_into_chunks
-from cluster.engine import execution_plan, self_checks
+from cluster.engine.device.cpu_features import has_features
+from cluster.engine.forward.model import PackedRewardModel
 from cluster.engine.kernels.cpu import INSTRUCTION_SETS
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.native import has_features
-from cluster.engine.recurrence import chunked, delta_rules, native, pieces
-from cluster.engine.self_checks import reduced_model
+from cluster.engine.kernels.recurrence import chunked, delta_rules, native, pieces
+from cluster.engine.startup import execution_plan, self_checks
+from cluster.engine.startup.self_checks import reduced_model
 
 LONG = DELTA_NET | {"max_position_embeddings": 1024}
 EXACT = {"dtype": "float32"}

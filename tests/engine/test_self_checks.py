@@ -14,15 +14,15 @@ from support.scoring import load_engine
 from support.varlen import emulated, engine_as_on_gpu
 
 from cluster import EngineConfig
-from cluster.engine import execution_plan
+from cluster.engine.forward.llama_layers import LlamaLayers
+from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.prefix_cache import CachedForward
 from cluster.engine.invariance import RowProbe, probing
 from cluster.engine.kernels import eager
 from cluster.engine.kernels.cpu import NativeKernels
-from cluster.engine.model.llama_layers import LlamaLayers
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.prefix_cache import CachedForward
-from cluster.engine.reference import TransformersReference
-from cluster.engine.self_checks import is_batch_invariant
+from cluster.engine.startup import execution_plan
+from cluster.engine.startup.self_checks import is_batch_invariant
+from cluster.engine.verify.reference import TransformersReference
 from cluster.errors import ModelRefused
 
 in_both_dtypes = pytest.mark.parametrize("compute", ["model", "float32"])

@@ -10,7 +10,7 @@ from support.scoring import alone, load_engine, rewards
 from support.serving import until
 
 from cluster import Encoding
-from cluster.engine.process_locks import try_lock_until_exit
+from cluster.engine.device.process_locks import try_lock_until_exit
 from cluster.errors import ConfigError, DeviceLost, ModelRefused
 
 LOAD_AND_SLEEP = """
@@ -25,7 +25,7 @@ time.sleep(600)
 
 def other_ranks(process=None):
     children = (process or psutil.Process()).children()
-    return {each for each in children if "cluster.engine.tensor_parallel" in each.cmdline()}
+    return {each for each in children if "cluster.engine.startup.tensor_parallel" in each.cmdline()}
 
 
 def chats():

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from cluster.engine.fp8 import require_fp8_matmul
+from cluster.engine.weights.fp8 import require_fp8_matmul
 from cluster.errors import ModelRefused
 
 

@@ -11,12 +11,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AttentionInterface, AutoModelForCausalLM, AutoTokenizer
 
 from cluster import EngineConfig
-from cluster.engine import transformers_attention
-from cluster.engine.packing import pack
+from cluster.engine.batch.packing import pack
+from cluster.engine.kernels import transformers_attention
+from cluster.engine.kernels.transformers_attention import EAGER_BLOCKS
 from cluster.engine.parity import verify
-from cluster.engine.reference import TransformersReference
-from cluster.engine.self_checks import packing
-from cluster.engine.transformers_attention import EAGER_BLOCKS
+from cluster.engine.startup.self_checks import packing
+from cluster.engine.verify.reference import TransformersReference
 from cluster.engine.vllm.worker import Worker
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.policy import Policy

@@ -13,8 +13,8 @@ from support.scoring import for_mixes, group, unrelated, with_cached_keys
 from torch.nn.functional import scaled_dot_product_attention
 
 from cluster import Encoding
-from cluster.engine.attention import LayerAttention, blockwise, tree
-from cluster.engine.packing import pack
+from cluster.engine.batch.packing import pack
+from cluster.engine.kernels.attention import LayerAttention, blockwise, tree
 
 CPU = torch.device("cpu")
 OPTIONS = {

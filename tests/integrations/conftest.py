@@ -11,7 +11,7 @@ from cluster.client import local_search
 from cluster.config import EngineConfig, HttpConfig
 from cluster.data.reward_log import get_reward_log
 from cluster.data.trainer_values import split_trainer_values
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import ScoringFailed
 from cluster.integrations import service, verl_metrics, verl_settings
 from cluster.serving.http.app import build_http_app

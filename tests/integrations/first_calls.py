@@ -21,8 +21,8 @@ REPLY = [{"role": "assistant", "content": "Yes"}]
 
 
 def make_verl_manager(app):
-    from cluster.engine.encoding.policy import load_policy_tokenizer
-    from cluster.engine.encoding.tokenizer import import_transformers_without_torch
+    from cluster.encoding.policy import load_policy_tokenizer
+    from cluster.encoding.tokenizer import import_transformers_without_torch
 
     import_transformers_without_torch()
     tokenizer = load_policy_tokenizer("tiny")

@@ -15,7 +15,7 @@ from support.http import made_score
 
 from cluster.config import EngineConfig, RewardConfig, TotalConfig
 from cluster.data.conversation import Reader
-from cluster.engine.encoding.tokenizer import load_tokenizer
+from cluster.encoding.tokenizer import load_tokenizer
 from cluster.errors import InvalidInput, NotFinite, RewardError, TooLong
 from cluster.integrations import ms_swift, nemo_rl, openrlhf, ray_data, skyrl, trl, verifiers, verl
 from cluster.integrations.progress import get_verl_progress

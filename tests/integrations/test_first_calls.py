@@ -35,7 +35,7 @@ def test_calls_may_arrive_while_the_first_joins_ray(plain_app, ray_cluster, monk
 FINDS_TORCH = """
 import importlib.util, json, sys
 from concurrent.futures import ThreadPoolExecutor
-from cluster.engine.encoding.tokenizer import import_transformers_without_torch
+from cluster.encoding.tokenizer import import_transformers_without_torch
 
 def look(event, args):
     if event == "import" and args[0] == "transformers":

@@ -13,7 +13,7 @@ from support.public_templates import answer, user
 from support.rollouts import make_tokenizer
 
 from cluster.data.response import parse_response
-from cluster.engine.encoding.policy import load_policy_tokenizer
+from cluster.encoding.policy import load_policy_tokenizer
 from cluster.errors import NotReady
 
 pytestmark = pytest.mark.usefixtures("url")

@@ -19,7 +19,7 @@ from cluster.data.converter import Converter
 from cluster.data.response import parse_response
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import read_masked_rollout, read_rollout
-from cluster.engine.encoding.policy import build_policy_parser
+from cluster.encoding.policy import build_policy_parser
 from cluster.errors import InvalidInput
 
 BY_ID = (

@@ -17,7 +17,7 @@ from support.serve_command import python
 from cluster import ChatWithTools, OfflineScorer
 from cluster.config import EngineConfig
 from cluster.data.text.tools_as_text import write_tools_as_text
-from cluster.engine.encoding.tokenizer import load_tokenizer
+from cluster.encoding.tokenizer import load_tokenizer
 from cluster.errors import InvalidInput
 from cluster.integrations import nemo_rl, openrlhf, slime, trl, verl
 

@@ -24,7 +24,7 @@ from support.trainer_forms import (
 )
 
 from cluster import EngineConfig, HttpClient
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError
 from cluster.integrations import trl, verifiers
 from cluster.integrations.service import HookService

@@ -24,7 +24,7 @@ from cluster.data.rollout import (
     warn_about_masked_prose,
 )
 from cluster.data.text.reasoning import REASONING_TAGS
-from cluster.engine.encoding.policy import build_policy_parser
+from cluster.encoding.policy import build_policy_parser
 from cluster.errors import ConfigError, InvalidInput
 from cluster.integrations import slime, verl
 

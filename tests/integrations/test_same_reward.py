@@ -19,8 +19,8 @@ from cluster.data.converter import BUILT_IN
 from cluster.data.files.formats import ask_of
 from cluster.data.files.jsonl import Row
 from cluster.data.response import parse_response
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.encoding.policy import load_converter
+from cluster.encoding.encoder import ChatEncoder
+from cluster.encoding.policy import load_converter
 from cluster.integrations import openrlhf, slime, trl, verifiers
 from cluster.integrations.service import hook_service
 from cluster.offline.score_rows import score_rows

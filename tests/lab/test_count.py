@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from cluster.engine.fp8 import quantize
 from cluster.engine.kernels import gpu
+from cluster.engine.weights.fp8 import quantize
 from cluster.lab.bench import models
 from cluster.lab.bench.count import DEVICES, META, SHAPES, BatchShape, Peaks, count, forward_s
 from cluster.lab.bench.op_counter import FusedKernels, Kernel, OpCounter

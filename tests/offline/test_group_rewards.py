@@ -11,7 +11,7 @@ from cluster import score_file
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
 from cluster.config.loader import parse_config
 from cluster.data.files.jsonl import BrokenRow, Row
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError, InvalidInput
 from cluster.evaluation import evaluate, report
 from cluster.evaluation.models import service

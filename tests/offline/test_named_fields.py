@@ -9,7 +9,7 @@ from cluster import evaluate, score_file
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
 from cluster.config.loader import parse_config
 from cluster.data.trainer_values import STEP, TRAINER_FIELD
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError, InvalidInput
 from cluster.evaluation.models import service
 from cluster.offline.second_opinion import rescore_file

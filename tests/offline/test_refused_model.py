@@ -12,8 +12,8 @@ from support.checkpoints import edit_config
 from support.groups import write_lines
 
 from cluster import EngineConfig, evaluate
+from cluster.checkpoint import require_reward_head
 from cluster.cli import main
-from cluster.engine.checkpoint import require_reward_head
 from cluster.errors import ConfigError, ModelRefused
 from cluster.offline.manifest import NAME, claim
 

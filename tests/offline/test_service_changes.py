@@ -18,7 +18,7 @@ from cluster.client.locate import Service
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
 from cluster.config.loader import parse_config
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError, InvalidInput, NotReady, Unauthorized
 from cluster.evaluation.models import application, service
 from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan

@@ -21,7 +21,7 @@ from cluster import EngineConfig, OfflineScorer
 from cluster.cli import main
 from cluster.data.files.formats import ask_of
 from cluster.data.files.reader import read_rows
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.rlhf.training.pairs import stream_pairs
 
 pytestmark = pytest.mark.usefixtures("load_once")

@@ -19,7 +19,7 @@ from trainers.service import serving
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 import cluster
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 from cluster.lab.chaos.damage import damage_replica, find_replicas, scale_weight
 from cluster.serving.replica import answer_check
 

@@ -15,8 +15,8 @@ from support.public_templates import answer, on_day, sources, user, with_templat
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from cluster import EngineConfig, OfflineScorer, train_dpo, train_raft
+from cluster.checkpoint import locate
 from cluster.config.loader import parse_config
-from cluster.engine.checkpoint import locate
 from cluster.errors import ConfigError
 from cluster.integrations.verl import RewardManager
 from cluster.rlhf.config import DpoRun, RaftRun, Sampling

@@ -20,9 +20,9 @@ from transformers import (
 )
 
 from cluster import EngineConfig, OfflineScorer, train_raft, train_reward_model
+from cluster.checkpoint import InputFormat, locate
 from cluster.config.loader import parse_config
-from cluster.engine.checkpoint import InputFormat, locate
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError
 from cluster.rlhf.config import RaftRun, TrainConfig
 from cluster.rlhf.policy import PolicyTokenizer

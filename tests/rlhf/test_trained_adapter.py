@@ -17,7 +17,7 @@ from transformers import (
 )
 
 from cluster import train_reward_model
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 from cluster.errors import ConfigError
 from cluster.rlhf.config import LoraSettings, TrainConfig
 from cluster.rlhf.training.checkpoints import save_trained

@@ -31,7 +31,7 @@ from transformers import AutoTokenizer
 
 from cluster import Encoding, train_reward_model
 from cluster.cli import main
-from cluster.engine.attention import tiled
+from cluster.engine.kernels.attention import tiled
 from cluster.errors import ConfigError, InvalidInput, ModelRefused, NotFinite
 from cluster.rlhf.config import LoraSettings, TrainConfig
 from cluster.rlhf.training import pair_store, pairs, trainer

@@ -9,7 +9,7 @@ from support.judge_server import judge_server, said
 from support.public_templates import answer, call, sources, user, with_template
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 from cluster.rlhf.config import GenerationConfig, Sampling
 from cluster.rlhf.iterative.chat_format import ChatFormat
 from cluster.rlhf.iterative.generation import generator

@@ -17,8 +17,8 @@ from support.serving import TEST_TIMEOUT_S, client_of, deployed, until
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from cluster import HttpClient, RewardService
+from cluster.checkpoint import locate
 from cluster.config import ClusterConfig, EngineConfig, ReplicaConfig, SchedulerConfig
-from cluster.engine.checkpoint import locate
 from cluster.errors import InvalidInput, NotFinite, TooLong, UnknownAdapter
 from cluster.lab.chaos.damage import damage_replica, find_replicas
 from cluster.serving.status.status import snapshot

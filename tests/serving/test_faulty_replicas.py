@@ -16,8 +16,8 @@ from support.serving import TEST_TIMEOUT_S, client_of, deployed, until
 
 from cluster import RewardService
 from cluster.config import ClusterConfig, EngineConfig
+from cluster.engine.device.host_memory import HostMemory, list_tensors
 from cluster.engine.engine import Engine
-from cluster.engine.host_memory import HostMemory, list_tensors
 from cluster.lab.chaos.damage import damage_replica, find_replicas
 from cluster.serving.status.problems import render_head
 from cluster.serving.status.status import snapshot

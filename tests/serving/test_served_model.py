@@ -18,11 +18,11 @@ from support.checkpoints import save_adapter
 from support.processes import actors
 from support.serving import TEST_TIMEOUT_S, client_of, deploy, deployed, until
 
+from cluster.checkpoint import locate
 from cluster.client.connect import connect, disconnect
 from cluster.client.ray_client import RewardService
 from cluster.config import EngineConfig, FakeGpuConfig
-from cluster.engine.checkpoint import locate
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.engine.offline import OfflineScorer
 from cluster.errors import TooLong
 from cluster.launch.serve import foreground

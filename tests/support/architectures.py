@@ -13,8 +13,8 @@ from transformers import (
 )
 
 from cluster import Encoding
-from cluster.engine.checkpoint import locate
-from cluster.engine.loading.load_checks import register_classifier
+from cluster.checkpoint import locate
+from cluster.engine.weights.load_checks import register_classifier
 
 SMALL = {
     "hidden_size": 32,

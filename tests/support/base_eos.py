@@ -3,7 +3,7 @@
 import torch
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 
 BASE_EOS = "<|end_of_text|>"
 AFTER_THE_TURN = "#"

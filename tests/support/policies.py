@@ -3,7 +3,7 @@
 import torch
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 from cluster.rlhf.config import SftConfig
 from cluster.rlhf.policy import Policy, fine_tune
 

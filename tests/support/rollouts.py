@@ -16,7 +16,7 @@ from tokenizers import AddedToken
 from transformers import AutoTokenizer
 
 from cluster import ChatWithTools
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 
 SOURCES = sources()
 _CONTROL = re.compile(

@@ -4,9 +4,9 @@ import numpy as np
 import torch
 
 from cluster import Encoding
-from cluster.engine.attention import Recurrence
-from cluster.engine.packing import pack
-from cluster.engine.recurrence.layers import SCANS
+from cluster.engine.batch.packing import pack
+from cluster.engine.kernels.attention import Recurrence
+from cluster.engine.kernels.recurrence.layers import SCANS
 
 CPU = torch.device("cpu")
 

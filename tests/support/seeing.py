@@ -14,7 +14,7 @@ from support.checkpoints import edit_weights
 from support.public_templates import sources
 from tokenizers import AddedToken
 
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 
 TEMPLATES = {
     "qwen2_vl": "qwen2_5_vl",

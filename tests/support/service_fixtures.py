@@ -14,7 +14,7 @@ from support.http_server import listening
 from cluster.client.http import service_traits
 from cluster.config import EngineConfig, HttpConfig
 from cluster.config.loader import parse_config
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.lab.virtual_time import virtual_time
 from cluster.serving.http.app import build_http_app
 from cluster.serving.telemetry.metrics import ServingMetrics

@@ -12,8 +12,8 @@ from support.serve_command import Program
 from support.serving import config_file, until
 
 from cluster import Encoding, HttpClient
+from cluster.checkpoint import locate
 from cluster.config.loader import packaged
-from cluster.engine.checkpoint import locate
 from cluster.launch.serve.local_cluster import free_port
 
 

@@ -1,7 +1,7 @@
 """Batch invariance (`numerics: invariant`): a reward is bitwise the same in any batch.
 
-This package runs in the process that holds the model. It may import what `engine` may, and the
-parts of `engine` that do not import it.
+This package runs in the process that holds the model. It belongs to the engine's layer
+`invariance`, and may import the layers below that; see `cluster.engine`.
 
 Each token of a batch is one row of a matmul. A row's result does not depend on the other rows as
 long as the kernel is the same, but the row count selects the kernel. So a batch is padded to one of
@@ -25,11 +25,9 @@ from cluster.engine.invariance.bucket_sizes import (
     find_invariant_sizes,
     find_invariant_sizes_lazily,
 )
-from cluster.engine.invariance.cublas import forbid_split_k
 from cluster.engine.invariance.experts import has_experts
 from cluster.engine.invariance.probing import GPU_ROW_STEP, RowProbe, candidate_sizes
 from cluster.engine.invariance.weight_layout import (
-    has_bfloat16_instructions,
     list_linear_layers,
     transpose_weights,
 )
@@ -40,8 +38,6 @@ __all__ = [
     "candidate_sizes",
     "find_invariant_sizes",
     "find_invariant_sizes_lazily",
-    "forbid_split_k",
-    "has_bfloat16_instructions",
     "has_experts",
     "list_linear_layers",
     "transpose_weights",

@@ -7,7 +7,8 @@ from typing import Any
 
 import torch
 
-from cluster.engine.checkpoint.formats import list_layer_sizes
+from cluster.checkpoint.formats import list_layer_sizes
+from cluster.engine.device.cpu_features import has_features
 from cluster.engine.invariance.experts import enable_expert_padding, find_expert_widths, has_experts
 from cluster.engine.invariance.probing import (
     GPU_ANCHOR_ROWS,
@@ -21,7 +22,6 @@ from cluster.engine.invariance.probing import (
     select_vector_aligned,
 )
 from cluster.engine.invariance.weight_layout import Matmul, get_input_dtype, list_linear_layers
-from cluster.engine.native import has_features
 
 FLOAT32_ROW_STEP = 32
 """The step between bucket sizes in float32 with AVX-512, where a new size costs only its test. In

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from transformers.integrations.moe import ExpertsInterface
 
-from cluster.engine.checkpoint.formats import get_text_model, has_delta_layers, is_gemma4
+from cluster.checkpoint.formats import get_text_model, has_delta_layers, is_gemma4
+from cluster.engine.batch.padding import round_up_to_bucket
 from cluster.engine.invariance.probing import find_invariant_cpu_sizes
 from cluster.engine.invariance.weight_layout import list_linear_layers
-from cluster.engine.padding import round_up_to_bucket
 
 IMPLEMENTATION = "fixed_rows"
 """The name under which `_run_padded_experts` is registered with Transformers'

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear
 
+from cluster.engine.batch.padding import round_up_to_bucket
 from cluster.engine.invariance.weight_layout import Matmul, get_input_dtype, list_linear_layers
-from cluster.engine.padding import round_up_to_bucket
 
 GPU_ROW_STEP = 256
 """On a GPU, each batch is padded to a multiple of this many tokens, for batch invariance."""

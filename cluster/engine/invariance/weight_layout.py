@@ -8,27 +8,14 @@ all batch sizes give the same result.
 
 from __future__ import annotations
 
-import platform
-
 import torch
 from torch import nn
 
-from cluster.engine.fp8 import Fp8Linear
-from cluster.engine.native import has_features
-from cluster.engine.torch_private import onednn_supports
-from cluster.engine.weight_storage import UpcastLinear, replace_data
+from cluster.engine.device.torch_private import onednn_supports
+from cluster.engine.weights.fp8 import Fp8Linear
+from cluster.engine.weights.weight_storage import UpcastLinear, replace_data
 
 Matmul = nn.Linear | Fp8Linear
-
-
-def has_bfloat16_instructions() -> bool:
-    """Return whether this CPU has bfloat16 multiplication instructions.
-
-    oneDNN accepts bfloat16 on any x86 CPU with AVX-512, but emulates it without those instructions.
-    """
-    if platform.machine() in ("x86_64", "AMD64"):
-        return has_features(("avx512bf16",)) or has_features(("amx-tile",))
-    return onednn_supports("bf16")
 
 
 def transpose_weights(module: nn.Module) -> None:

@@ -1,7 +1,7 @@
 """Kernels for the steps of a decoder layer between its matmuls and its attention.
 
-This package runs in the process that holds the model. It may import what `engine` may, and the
-parts of `engine` that do not import it.
+This package runs in the process that holds the model. It belongs to the engine's layer `kernels`,
+and may import the layers below that; see `cluster.engine`.
 
 There are three implementations of `Kernels`, for the fused layers: `triton` for GPUs, `native`
 (C++) for CPUs, and `torch` for any device and dtype. The first two also implement `ModuleOps`, for

@@ -13,8 +13,9 @@ from textwrap import shorten
 import torch
 from torch import Tensor
 
+from cluster.engine.device.cpu_features import has_features
 from cluster.engine.kernels import eager
-from cluster.engine.native import failures, has_features, load_library
+from cluster.engine.kernels.native import failures, load_library
 
 SOURCE = Path(__file__).with_suffix(".cpp")
 MATMUL_SOURCE = SOURCE.with_name("matmul.cpp")

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.overrides import handle_torch_function, has_torch_function
 
-from cluster.engine.kernel_cache import ensure_triton_cache
+from cluster.engine.device.kernel_cache import ensure_triton_cache
 from cluster.engine.kernels.eager import FP8, FP8_MAX, MIN_SCALE
-from cluster.engine.native import has_c_compiler
+from cluster.engine.kernels.native import has_c_compiler
 
 SOURCES = ("gpu_triton", "gpu_attention")
 DTYPES = (torch.bfloat16, torch.float16, torch.float32)

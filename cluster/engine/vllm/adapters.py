@@ -5,21 +5,21 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from cluster.config import EngineConfig
-from cluster.engine.checkpoint import read_shapes, resolve_custom_head
-from cluster.engine.checkpoint.model_files import (
+from cluster.checkpoint import read_shapes, resolve_custom_head
+from cluster.checkpoint.model_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
     find_adapter_weights,
     format_names,
     read_json_file,
 )
-from cluster.engine.checkpoint.revisions import reject_other_base
-from cluster.engine.checkpoint.tensor_files import Shapes
-from cluster.engine.checkpoint.tensor_names import normalize_adapter_tensor_name
-from cluster.engine.loading.adapter_loading import open_peft_folder
-from cluster.engine.loading.load_checks import require_unchanged_base
+from cluster.checkpoint.revisions import reject_other_base
+from cluster.checkpoint.tensor_files import Shapes
+from cluster.checkpoint.tensor_names import normalize_adapter_tensor_name
+from cluster.config import EngineConfig
 from cluster.engine.vllm.checks import MERGE, read_saved_shapes, refuse
+from cluster.engine.weights.adapter_loading import open_peft_folder
+from cluster.engine.weights.load_checks import require_unchanged_base
 
 MAX_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 """The values that vLLM accepts as `max_lora_rank`."""

@@ -18,10 +18,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from cluster.config import EngineConfig
-from cluster.data.results import valid_items, with_errors
-from cluster.engine import progress
-from cluster.engine.checkpoint import (
+from cluster import progress
+from cluster.checkpoint import (
     LOCAL_REVISION_PREFIX,
     build_adapter_configs,
     download,
@@ -29,15 +27,16 @@ from cluster.engine.checkpoint import (
     pin,
     resolve_model_folder,
 )
-from cluster.engine.checkpoint.formats import get_quantization_method
-from cluster.engine.device import compute_dtype, require_device, resolve_device
-from cluster.engine.encoding.adapter_encoding import require_same_encoding
-from cluster.engine.encoding.ambiguities import require_trained_input
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.encoding.trained_padding import resolve_trained_padding
-from cluster.engine.known_answers import CHATS, AnswerSource
-from cluster.engine.loading.memory import read_free_bytes
-from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
+from cluster.checkpoint.formats import get_quantization_method
+from cluster.config import EngineConfig
+from cluster.data.results import valid_items, with_errors
+from cluster.encoding.adapter_encoding import require_same_encoding
+from cluster.encoding.ambiguities import require_trained_input
+from cluster.encoding.encoder import ChatEncoder
+from cluster.encoding.score_revisions import compute_score_revision, identify_adapter_scores
+from cluster.encoding.trained_padding import resolve_trained_padding
+from cluster.engine.device.known_answers import CHATS, AnswerSource
+from cluster.engine.device.selection import compute_dtype, require_device, resolve_device
 from cluster.engine.vllm.adapters import check_adapter, copy_adapter
 from cluster.engine.vllm.checks import (
     check_weights,
@@ -47,6 +46,7 @@ from cluster.engine.vllm.checks import (
 )
 from cluster.engine.vllm.parity import compute_expected, encode_trial, require_same_rewards
 from cluster.engine.vllm.process import WorkerProcess
+from cluster.engine.weights.memory import read_free_bytes
 from cluster.errors import (
     InvalidInput,
     ModelRefused,

@@ -6,8 +6,7 @@ from typing import Any
 
 import torch
 
-from cluster.config import EngineConfig
-from cluster.engine.checkpoint import (
+from cluster.checkpoint import (
     find_base_model,
     is_encoder,
     is_headless,
@@ -17,12 +16,13 @@ from cluster.engine.checkpoint import (
     resolve_custom_head,
     resolve_max_tokens,
 )
-from cluster.engine.checkpoint.formats import get_quantization_method
-from cluster.engine.checkpoint.head_detection import is_plain_classifier
-from cluster.engine.checkpoint.model_files import has_bundled_adapter, require_weights
-from cluster.engine.checkpoint.quantized_checkpoints import require_dequantizable
-from cluster.engine.checkpoint.tensor_files import Shapes
-from cluster.engine.loading.loading import load_module
+from cluster.checkpoint.formats import get_quantization_method
+from cluster.checkpoint.head_detection import is_plain_classifier
+from cluster.checkpoint.model_files import has_bundled_adapter, require_weights
+from cluster.checkpoint.quantized_checkpoints import require_dequantizable
+from cluster.checkpoint.tensor_files import Shapes
+from cluster.config import EngineConfig
+from cluster.engine.weights.loading import load_module
 from cluster.errors import ModelRefused
 
 WEIGHT_LAYOUTS = (("weight",), ("qweight", "qzeros", "scales"), ("weight_packed", "weight_scale"))

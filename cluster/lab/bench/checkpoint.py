@@ -21,11 +21,11 @@ import numpy as np
 import torch
 from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
+from cluster.checkpoint import ENDING_KEY, locate
 from cluster.config import EngineConfig
 from cluster.data.results import rewards_of
-from cluster.engine.checkpoint import ENDING_KEY, locate
+from cluster.engine.batch.packing import pack
 from cluster.engine.engine import Engine
-from cluster.engine.packing import pack
 from cluster.errors import ConfigError
 from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.text_workloads import EACH_TURN, LAST_TURN, build_workloads, read_exchanges

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from cluster.config import ClusterConfig, EngineConfig
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.engine.engine import Engine
 from cluster.lab.bench import workloads
 from cluster.lab.bench.load import (

@@ -36,15 +36,15 @@ import numpy as np
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
+from cluster.engine.batch.packing import Batch, pack
+from cluster.engine.batch.padding import pad_rows
 from cluster.engine.engine import Engine
+from cluster.engine.forward.graphs import GraphShape
+from cluster.engine.forward.llama_layers import build_fused_layers
+from cluster.engine.forward.model import PackedRewardModel, find_compute_weight
+from cluster.engine.forward.prefix_cache import PrefixCache, SlotFormat
 from cluster.engine.invariance import candidate_sizes
-from cluster.engine.model.graphs import GraphShape
-from cluster.engine.model.llama_layers import build_fused_layers
-from cluster.engine.model.model import PackedRewardModel, find_compute_weight
-from cluster.engine.packing import Batch, pack
-from cluster.engine.padding import pad_rows
-from cluster.engine.prefix_cache import PrefixCache, SlotFormat
 from cluster.lab.bench.models import Preset, build, flops_per_token
 from cluster.lab.bench.op_counter import CountingRecorder, FusedKernels, Kernel, Kind, OpCounter
 from cluster.types import Encoding, Numerics

@@ -29,7 +29,7 @@ from pydantic_core import to_json
 from starlette.datastructures import Headers
 
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig, ReplicaConfig
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.service import service
 from cluster.launch.serve.local_cluster import free_port

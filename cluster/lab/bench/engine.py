@@ -21,8 +21,8 @@ from typing import Any
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.packing import group_by_token_budget, pack
-from cluster.engine.tuning import resolve_forward_tokens
+from cluster.engine.batch.budget import resolve_forward_tokens
+from cluster.engine.batch.packing import group_by_token_budget, pack
 from cluster.errors import ConfigError
 from cluster.lab.bench import workloads
 from cluster.lab.bench.engine_candidates import (

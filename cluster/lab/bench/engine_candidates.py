@@ -14,13 +14,13 @@ from typing import Any, get_args
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.attention_choice import select_attention
-from cluster.engine.device import compute_dtype
-from cluster.engine.execution_plan import configure_layers
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.packing import group_by_token_budget, pack
-from cluster.engine.prefix_cache import PrefixCache
-from cluster.engine.tuning import resolve_prefix_cache_bytes
+from cluster.engine.batch.packing import group_by_token_budget, pack
+from cluster.engine.device.selection import compute_dtype
+from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.prefix_cache import PrefixCache
+from cluster.engine.startup.attention_choice import select_attention
+from cluster.engine.startup.execution_plan import configure_layers
+from cluster.engine.startup.tuning import resolve_prefix_cache_bytes
 from cluster.lab.bench.models import Preset, save
 from cluster.lab.bench.vllm_process import start_vllm
 from cluster.types import Encoding, Numerics

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.device import resolve_device
+from cluster.engine.device.selection import resolve_device
 from cluster.engine.engine import Engine
 from cluster.lab.bench import rl_steps, shapes
 from cluster.lab.bench.machine import describe_machine

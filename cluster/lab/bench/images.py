@@ -20,7 +20,7 @@ import transformers
 
 from cluster.config import EngineConfig
 from cluster.data.judge_input import JudgeInput
-from cluster.engine.device import resolve_device
+from cluster.engine.device.selection import resolve_device
 from cluster.engine.engine import Engine
 from cluster.errors import RewardError
 from cluster.lab.bench.machine import describe_machine

@@ -74,7 +74,7 @@ def save(preset: Preset, folder: Path, max_tokens: int = 0, device: torch.device
     """
     from transformers import AutoTokenizer
 
-    from cluster.engine.checkpoint import locate
+    from cluster.checkpoint import locate
 
     tokenizer: Any = AutoTokenizer.from_pretrained(locate("tiny"))
     module = build(preset, device)

@@ -26,7 +26,7 @@ import torch
 from transformers import AutoTokenizer
 
 from cluster.config import ClusterConfig
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.lab.bench.load import run_all
 from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.models import Preset

@@ -13,9 +13,9 @@ import torch
 
 from cluster.config import ClusterConfig, EngineConfig
 from cluster.cores import count_cores
-from cluster.engine.threads import has_thread_variable
 from cluster.lab.bench.models import Preset, save
 from cluster.launch.serve.local_cluster import local_service
+from cluster.threads import has_thread_variable
 
 
 @contextmanager

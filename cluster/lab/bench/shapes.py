@@ -92,8 +92,8 @@ def save_model(config: Any, folder: Path, device: Any = "cpu") -> Any:
     import torch
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-    from cluster.engine.checkpoint import locate
-    from cluster.engine.loading.load_checks import register_classifier
+    from cluster.checkpoint import locate
+    from cluster.engine.weights.load_checks import register_classifier
 
     register_classifier(config)
     loader: Any = AutoModelForSequenceClassification

@@ -30,8 +30,8 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.packing import Batch
+from cluster.engine.batch.packing import Batch
+from cluster.engine.forward.model import PackedRewardModel
 from cluster.lab.bench import count
 from cluster.lab.bench.count import DEVICES, META, BatchShape
 from cluster.lab.bench.models import Preset, build

@@ -21,7 +21,7 @@ import torch
 
 from cluster.data.results import rewards_of
 from cluster.engine.engine import Engine
-from cluster.engine.loading.memory import estimate_weight_bytes
+from cluster.engine.weights.memory import estimate_weight_bytes
 from cluster.lab.bench import checkpoint, rl_steps, workloads
 from cluster.lab.bench.machine import measure_gpu_s
 from cluster.lab.bench.vllm_process import start_vllm

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from cluster.checkpoint import locate
 from cluster.config import EngineConfig
-from cluster.engine.checkpoint import locate
 from cluster.engine.offline import OfflineScorer
 from cluster.errors import RewardError
 from cluster.lab.chaos.composite import ADAPTER, compute_total

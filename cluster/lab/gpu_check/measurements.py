@@ -13,13 +13,13 @@ import torch
 from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from cluster.config import EngineConfig
-from cluster.engine.device import compute_dtype, configure_cublas
+from cluster.engine.batch.budget import resolve_forward_tokens
+from cluster.engine.batch.packing import pack
+from cluster.engine.device.selection import compute_dtype, configure_cublas
 from cluster.engine.engine import Engine
+from cluster.engine.forward.llama_layers import build_fused_layers
 from cluster.engine.invariance import candidate_sizes, find_invariant_sizes, list_linear_layers
-from cluster.engine.model.llama_layers import build_fused_layers
-from cluster.engine.packing import pack
 from cluster.engine.parity import verify
-from cluster.engine.tuning import resolve_forward_tokens
 from cluster.errors import RewardError
 from cluster.lab.bench import workloads
 from cluster.lab.bench.engine import bench_engine

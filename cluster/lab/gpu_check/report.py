@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 import click
 
 from cluster.config import EngineConfig
-from cluster.engine.threads import limit_torch_threads
 from cluster.lab.gpu_check.measurements import CHAT_TOKENS, measure
+from cluster.threads import limit_torch_threads
 
 ENGINE_COLUMNS = (
     "model",

@@ -7,9 +7,9 @@ from dataclasses import replace
 import torch
 
 from cluster.config import EngineConfig
+from cluster.engine.device.memory_limit import GIB
 from cluster.engine.engine import Engine
-from cluster.engine.footprint import estimate_footprint_gib
-from cluster.engine.memory_limit import GIB
+from cluster.engine.startup.footprint import estimate_footprint_gib
 from cluster.lab.bench import workloads
 from cluster.types import Score
 

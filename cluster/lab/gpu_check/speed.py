@@ -7,8 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from cluster.checkpoint import resolve_model_folder
 from cluster.config import EngineConfig
-from cluster.engine.checkpoint import resolve_model_folder
 from cluster.engine.engine import Engine
 from cluster.lab.bench import rl_steps, turns
 from cluster.types import Encoding

@@ -1,7 +1,7 @@
 """The built-in test model `tiny`: its training data, architecture and recipe.
 
-This package runs in the command's process. It may import what `lab` may, and the parts of `lab`
-that do not import it.
+This package runs in the command's process. It is in the layer `lab`, and may import the layers
+below that; see `cluster`.
 
 `reward-cluster train --preset tiny --texts hh.jsonl.gz` prints the accuracy of `tiny` on held-out
 preference pairs: synthetic chats by the skill that they test, and real replies by the corrupted

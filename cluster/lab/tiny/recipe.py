@@ -23,9 +23,9 @@ from torch import Tensor, nn
 
 from cluster.config import EngineConfig
 from cluster.data.files.outputs import list_model_files
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.engine.engine import Engine
-from cluster.engine.model.model import PackedRewardModel
+from cluster.engine.forward.model import PackedRewardModel
 from cluster.lab.tiny.bad_sentences import foreign_text
 from cluster.lab.tiny.curriculum import STAGES, Stage, stage_groups
 from cluster.lab.tiny.damage import DAMAGE, damaged_groups

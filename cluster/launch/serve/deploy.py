@@ -22,9 +22,9 @@ from ray.serve.config import gRPCOptions
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ApplicationStatus, ProxyStatus, ServeDeploySchema
 
+from cluster.checkpoint import fingerprint_local_folders
 from cluster.config import WeightsConfig
 from cluster.config.loader import parse_config
-from cluster.engine.checkpoint import fingerprint_local_folders
 from cluster.errors import ConfigError, NotReady
 from cluster.launch.serve.hidden_credentials import with_hidden_credentials
 from cluster.launch.serve.rollout import Rollout, check_rollout

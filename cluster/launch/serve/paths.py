@@ -11,8 +11,8 @@ import ray
 from ray.exceptions import RayError
 from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
+from cluster.checkpoint import BUILT_IN_MODELS
 from cluster.config import ClusterConfig
-from cluster.engine.checkpoint import BUILT_IN_MODELS
 from cluster.launch.serve.serve_config import get_block, iter_reward_apps
 from cluster.rewards.plan import needs_model
 from cluster.runtime import ray_private

@@ -194,7 +194,7 @@ def fix_replica_count(app: ServeApplicationSchema, name: str, n: int, **options:
 
 def list_hub_models(schema: ServeDeploySchema) -> list[str]:
     """Return the served models that are neither built in nor folders on this machine."""
-    from cluster.engine.checkpoint import BUILT_IN_MODELS
+    from cluster.checkpoint import BUILT_IN_MODELS
 
     models = [
         get_user_config(app, REPLICA).get("model") or config.engine.model

@@ -1,7 +1,7 @@
 """Decides whether a sample caused a failure, and may therefore get a substitute.
 
 This package runs in the process that calls the functions and judges, which is `Rewards` in a
-service. It may import what `rewards` may, and the parts of `rewards` that do not import it.
+service. It is in the layer `rewards`, and may import the layers below that; see `cluster`.
 
 A sample is blamed only on evidence, which is usually a *control*: another input that succeeds while
 the sample keeps failing. Each procedure receives a callable that scores one input. Their

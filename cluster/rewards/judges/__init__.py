@@ -1,5 +1,5 @@
 """The parts of an LLM judge: prompts, tasks, verdicts and the client of an external server.
 
-In a service, this package runs in the `Rewards` deployment. It may import what `rewards` may, and
-the parts of `rewards` that do not import it.
+In a service, this package runs in the `Rewards` deployment. It is in the layer `rewards`, and may
+import the layers below that; see `cluster`.
 """

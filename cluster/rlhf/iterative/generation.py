@@ -24,8 +24,8 @@ from random import Random
 import httpx
 import torch
 
+from cluster.checkpoint import compute_revision
 from cluster.config import EngineConfig, split_revision
-from cluster.engine.checkpoint import compute_revision
 from cluster.errors import ConfigError, InvalidInput, NotReady
 from cluster.offline.manifest import is_commit
 from cluster.offline.runs import Progress, Say

@@ -29,6 +29,7 @@ from typing import Any
 
 import ray
 
+from cluster.checkpoint import fetch
 from cluster.client.actor_call import submit_scoring
 from cluster.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.client.connect import connect
@@ -37,7 +38,6 @@ from cluster.config import ClusterConfig
 from cluster.data.files.groups import Prompt, digest
 from cluster.data.files.jsonl import atomic_folder
 from cluster.data.transforms import apply_by_group
-from cluster.engine.checkpoint import fetch
 from cluster.errors import ConfigError, RewardError, get_kind
 from cluster.launch.serve.local_cluster import local_service
 from cluster.offline.identity import IdentityCheck

@@ -1,5 +1,5 @@
 """Bradley-Terry training of reward models from preference pairs.
 
-It runs in each process of `reward-cluster train`. It may import what `rlhf` may, and the parts of
-`rlhf` that do not import it.
+It runs in each process of `reward-cluster train`. It is in the layer `rlhf`, and may import the
+layers below that; see `cluster`.
 """

@@ -13,8 +13,7 @@ from typing import Any
 
 from safetensors.torch import load_file, save_file
 
-from cluster.data.files.jsonl import write_json
-from cluster.engine.checkpoint import (
+from cluster.checkpoint import (
     BOS_KEY,
     ENDING_KEY,
     VALUE_HEAD,
@@ -22,12 +21,13 @@ from cluster.engine.checkpoint import (
     locate,
     resolve_input_format,
 )
-from cluster.engine.checkpoint.frameworks import ADAPTER_FORMAT
-from cluster.engine.checkpoint.input_format import SKIPS_PADDING_KEY, SYSTEM_KEY
-from cluster.engine.checkpoint.model_files import ADAPTER_WEIGHTS
-from cluster.engine.checkpoint.tensor_names import normalize_adapter_tensor_name
-from cluster.engine.heads.head_layers import RewardHead
-from cluster.engine.model.lora import ADAPTER
+from cluster.checkpoint.frameworks import ADAPTER_FORMAT
+from cluster.checkpoint.input_format import SKIPS_PADDING_KEY, SYSTEM_KEY
+from cluster.checkpoint.model_files import ADAPTER_WEIGHTS
+from cluster.checkpoint.tensor_names import normalize_adapter_tensor_name
+from cluster.data.files.jsonl import write_json
+from cluster.engine.weights.head_layers import RewardHead
+from cluster.engine.weights.lora import ADAPTER
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.training.export import State, unwrap_names, write_head_description
 from cluster.rlhf.training.model import (

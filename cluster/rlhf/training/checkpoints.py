@@ -17,7 +17,7 @@ from accelerate.checkpointing import load_accelerator_state, save_accelerator_st
 from accelerate.utils import load_fsdp_optimizer, save_fsdp_optimizer
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 
-from cluster.engine.checkpoint.model_files import ADAPTER_CONFIG
+from cluster.checkpoint.model_files import ADAPTER_CONFIG
 from cluster.offline.runs import Checkpoints
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.training.adapter import restore_adapter, save_adapter

@@ -18,25 +18,25 @@ from typing import Any
 
 import torch
 
-from cluster.config import EngineConfig
-from cluster.config.model_choice import require_model
-from cluster.data.files.input_files import find_input
-from cluster.data.files.jsonl import copy_permissions
-from cluster.data.files.outputs import list_model_files
-from cluster.engine.checkpoint import (
+from cluster.checkpoint import (
     InputFormat,
     compute_revision,
     pin,
     resolve_custom_head,
     resolve_input_format,
 )
-from cluster.engine.checkpoint.model_files import (
+from cluster.checkpoint.model_files import (
     ADAPTER_CONFIG,
     find_file,
     locate,
     read_config_json,
 )
-from cluster.engine.checkpoint.revisions import LOCAL_REVISION_PREFIX
+from cluster.checkpoint.revisions import LOCAL_REVISION_PREFIX
+from cluster.config import EngineConfig
+from cluster.config.model_choice import require_model
+from cluster.data.files.input_files import find_input
+from cluster.data.files.jsonl import copy_permissions
+from cluster.data.files.outputs import list_model_files
 from cluster.errors import ConfigError
 from cluster.offline.manifest import (
     NAME,

@@ -27,9 +27,9 @@ from torch import Tensor, nn
 from torch.distributed.fsdp.wrap import transformer_auto_wrap_policy
 from torch.nn.functional import logsigmoid
 
-from cluster.engine.invariance import has_bfloat16_instructions
-from cluster.engine.model.model import PackedRewardModel
-from cluster.engine.packing import pack
+from cluster.engine.batch.packing import pack
+from cluster.engine.device.cpu_features import has_bfloat16_instructions
+from cluster.engine.forward.model import PackedRewardModel
 from cluster.errors import ConfigError
 from cluster.offline.plots import save_figure
 from cluster.rlhf.config import TrainConfig

@@ -35,7 +35,7 @@ class RayBackend:
     """
 
     def __init__(self, app: str) -> None:
-        from cluster.engine.encoding.tokenizer import import_transformers_without_torch
+        from cluster.encoding.tokenizer import import_transformers_without_torch
 
         if is_in_facade():  # A user's process keeps its metrics and its logs.
             follow_setting(app)

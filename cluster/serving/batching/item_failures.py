@@ -6,7 +6,11 @@ replica that had memory did so. For lack of memory, it must also be longer than 
 
 from __future__ import annotations
 
-from cluster.engine.memory_errors import is_memory_error, make_full_device_error, make_memory_error
+from cluster.engine.device.memory_errors import (
+    is_memory_error,
+    make_full_device_error,
+    make_memory_error,
+)
 from cluster.errors import NotFinite, RewardError, ScoringFailed
 from cluster.serving.batching.request_table import QueuedSequence
 from cluster.serving.protocol import ItemResult

@@ -22,7 +22,7 @@ from cluster.data.media import contains_media
 from cluster.data.results import valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.data.transforms import add_transformed_rewards
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.http.api_keys import KeyRing

@@ -20,7 +20,7 @@ from dataclasses import replace
 from itertools import compress
 from typing import Any, NamedTuple
 
-from cluster.engine.known_answers import AnswerSource, compute_limit, measure_difference
+from cluster.engine.device.known_answers import AnswerSource, compute_limit, measure_difference
 from cluster.errors import DeviceLost
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.types import Encoding

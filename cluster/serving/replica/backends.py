@@ -20,7 +20,7 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 
 from cluster.config import EngineConfig, FakeGpuConfig
-from cluster.engine.pending import PendingScores
+from cluster.engine.batch.pending import PendingScores
 from cluster.errors import ModelRefused, RewardError, UnknownAdapter
 from cluster.types import SCORING_VERSION, Encoding, ModelInfo, Packed, Score, TokenIds
 
@@ -234,8 +234,8 @@ class EngineFactory:
     def fetch(self, config: EngineConfig) -> EngineConfig:
         """Download the files without using the device, and return `config` pinned to commits."""
         _import_engine()
-        from cluster.engine.checkpoint import fetch
-        from cluster.engine.device import check_device
+        from cluster.checkpoint import fetch
+        from cluster.engine.device.selection import check_device
 
         check_device(config.device)
         return fetch(config)
@@ -244,7 +244,7 @@ class EngineFactory:
         from cluster.engine.engine import Engine
 
         if config.verify_at_start:
-            from cluster.engine.checkpoint import build_adapter_configs, is_headless
+            from cluster.checkpoint import build_adapter_configs, is_headless
             from cluster.engine.parity import require_parity
 
             base = [] if is_headless(config) else [replace(config, adapters={})]
@@ -261,7 +261,7 @@ class VllmFactory:
 
     def fetch(self, config: EngineConfig) -> EngineConfig:
         """Download and check the files, so that a rejected model never displaces the served one."""
-        from cluster.engine.device import check_device
+        from cluster.engine.device.selection import check_device
         from cluster.engine.vllm.backend import prepare
 
         check_device(config.device)

@@ -26,8 +26,8 @@ class FileRevisions:
 
     def require_same_files(self) -> None:
         """Raise ModelRefused if a reload would give weights that nobody has deployed."""
-        from cluster.engine.checkpoint import revisions
-        from cluster.engine.score_revisions import compute_score_revision, identify_adapter_scores
+        from cluster.checkpoint import revisions
+        from cluster.encoding.score_revisions import compute_score_revision, identify_adapter_scores
 
         changed = []
         is_local = revisions.LOCAL_REVISION_PREFIX in self.checkpoint

@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 import ray
 
-from cluster.engine.process_locks import try_lock_until_exit
+from cluster.engine.device.process_locks import try_lock_until_exit
 from cluster.errors import ConfigError
 from cluster.runtime.names import STOP_COMMAND
 from cluster.runtime.placement import list_nodes, submit_to_node

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from cluster.config import EngineConfig
-from cluster.engine.host_memory import read_usable_host_bytes
-from cluster.engine.loading.memory import estimate_weight_bytes
-from cluster.engine.process_locks import locked
-from cluster.engine.progress import format_bytes
+from cluster.engine.device.host_memory import read_usable_host_bytes
+from cluster.engine.device.process_locks import locked
+from cluster.engine.weights.memory import estimate_weight_bytes
 from cluster.errors import ModelRefused
+from cluster.progress import format_bytes
 from cluster.serving.replica.gpu_claim import get_lock_folder
 
 logger = logging.getLogger("ray.serve.reward_cluster")

@@ -30,9 +30,9 @@ def load_beside(old: Backend, engine: EngineConfig, make_backend: BackendFactory
 def _load_if_it_fits(
     device: str, engine: EngineConfig, make_backend: BackendFactory
 ) -> Backend | None:
-    from cluster.engine.device import resolve_device
-    from cluster.engine.loading.memory import estimate_weight_bytes, read_free_bytes
-    from cluster.engine.out_of_memory import count_failed_allocations
+    from cluster.engine.device.out_of_memory import count_failed_allocations
+    from cluster.engine.device.selection import resolve_device
+    from cluster.engine.weights.memory import estimate_weight_bytes, read_free_bytes
 
     needed = estimate_weight_bytes(engine)
     if needed is not None and needed > read_free_bytes(device):

@@ -23,9 +23,9 @@ from cluster.calls.reward_state import RewardState, describe_outage
 from cluster.config import ClusterConfig
 from cluster.config.judges import OWN_APP, JudgeConfig
 from cluster.data.converter import BUILT_IN
-from cluster.engine.encoding.policy import load_converter
-from cluster.engine.encoding.tokenizer import import_transformers_without_torch
-from cluster.engine.free_host_memory import read_free_host_bytes
+from cluster.encoding.policy import load_converter
+from cluster.encoding.tokenizer import import_transformers_without_torch
+from cluster.engine.device.free_host_memory import read_free_host_bytes
 from cluster.errors import Cancelled, NotApplicable, RevisionChanged, RewardError
 from cluster.rewards.components import Components
 from cluster.rewards.functions.sources import list_edited

@@ -12,10 +12,10 @@ from typing import Any
 
 from cluster.calls.deadline import is_past
 from cluster.calls.options import CallOptions
+from cluster.checkpoint.heads.known_heads import JUDGE_HEAD
 from cluster.config.judges import JudgeConfig
 from cluster.data.judge_input import JudgeInput
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.heads.known_heads import JUDGE_HEAD
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, RewardError
 from cluster.rewards.judge import make_judge_changed_error
 from cluster.rewards.judges.client import RecordUsage

@@ -15,9 +15,9 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from dataclasses import dataclass
 
+from cluster.checkpoint.hub import forget_unverified
 from cluster.config import EngineConfig
-from cluster.engine.checkpoint.hub import forget_unverified
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import DeadlineExceeded, ModelRefused, RewardError
 from cluster.serving.protocol import ServedModel
 

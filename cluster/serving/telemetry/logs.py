@@ -20,7 +20,7 @@ def hide_retry_tracebacks() -> None:
 
 def forward_engine_progress() -> None:
     """Send download and load progress to Serve's log, which `serve run` prints."""
-    progress = logging.getLogger("cluster.engine.progress")
+    progress = logging.getLogger("cluster.progress")
     progress.setLevel(logging.INFO)
     progress.handlers = [_ServeHandler()]
     progress.propagate = False

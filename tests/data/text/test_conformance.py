@@ -26,8 +26,8 @@ from support.rollouts import KINDS, SOURCES, TOOL_SETS, generate, make_tokenizer
 from cluster import ChatWithTools, Encoding
 from cluster.data.rollout import read_rollout
 from cluster.data.text.query import split_query
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.encoding.policy import load_converter
+from cluster.encoding.encoder import ChatEncoder
+from cluster.encoding.policy import load_converter
 from cluster.errors import InvalidInput, ModelRefused
 
 QUICK_TEMPLATES = ("llama3", "qwen2_5", "qwen3", "gemma")
@@ -274,8 +274,8 @@ import sys
 from transformers import AutoTokenizer
 from cluster import EngineConfig
 from cluster.data.converter import Converter
-from cluster.engine.encoding.policy import build_policy_parser, load_converter
-from cluster.engine.encoding.tokenizer import load_tokenizer
+from cluster.encoding.policy import build_policy_parser, load_converter
+from cluster.encoding.tokenizer import load_tokenizer
 
 folder, prompt = sys.argv[1:]
 trainers = AutoTokenizer.from_pretrained(folder)

@@ -10,7 +10,7 @@ from support.rollouts import make_tokenizer
 
 from cluster.data import text_reader
 from cluster.data.converter import BUILT_IN, Converter
-from cluster.engine.encoding.policy import build_own_parser, build_policy_parser
+from cluster.encoding.policy import build_own_parser, build_policy_parser
 from cluster.errors import InvalidInput
 
 RECORD = json.loads((Path(__file__).parent / "llamafactory/texts.json").read_text("utf-8"))

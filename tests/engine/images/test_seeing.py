@@ -28,10 +28,10 @@ from support.seeing import (
 from transformers import AutoModelForImageTextToText
 
 from cluster import EngineConfig, OfflineScorer, Score
-from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.footprint import estimate_footprint_gib
-from cluster.engine.images import tower
+from cluster.encoding.encoder import ChatEncoder
+from cluster.engine.forward import tower
 from cluster.engine.parity import verify
+from cluster.engine.startup.footprint import estimate_footprint_gib
 from cluster.errors import ConfigError, IncompleteInput, InvalidInput, ModelRefused, TooLong
 from cluster.types import EncodedBatch
 
@@ -124,7 +124,7 @@ def test_a_reward_has_the_same_bits_alone_in_a_batch_and_from_the_cache(family, 
 @pytest.mark.parametrize(("compute", "bound"), [("model", 0.15), ("float32", 1e-4)])
 def test_weights_in_16_bits(family, compute, bound, find_folder, monkeypatch):
     """With little memory, float32 arithmetic converts each weight as it is used."""
-    monkeypatch.setattr("cluster.engine.loading.memory.MAX_UPCAST_SHARE", 0)
+    monkeypatch.setattr("cluster.engine.weights.memory.MAX_UPCAST_SHARE", 0)
     options = {"compute": compute, "head_dtype": "float32", "numerics": "fast"}
     engine = load_engine(find_folder(family), images=True, **options)
     expected = [*map(PlainModel(find_folder(family)).score, CHATS)]

@@ -37,7 +37,7 @@ check(ray.get(client.score.remote(step)), step)
 WEIGHTS = """
 from safetensors.torch import load_file
 from cluster import RewardService
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 
 service = RewardService()
 chats = [("What is 7 + 5?", "12")]

@@ -24,7 +24,7 @@ from support.model_info import model_info
 from cluster import ClusterConfig, Encoding, EngineConfig, RewardError
 from cluster.calls.deadline import Deadline
 from cluster.config import ReplicaConfig, SchedulerConfig
-from cluster.engine.memory_errors import make_memory_error
+from cluster.engine.device.memory_errors import make_memory_error
 from cluster.errors import InvalidInput, NotFinite, NotReady, Overloaded
 from cluster.runtime.names import routers
 from cluster.serving.batching import batcher, job_calls

@@ -13,7 +13,7 @@ from support.image_encodings import make_chat, make_image
 
 from cluster import Encoding
 from cluster.config import SchedulerConfig
-from cluster.engine.packing import pack
+from cluster.engine.batch.packing import pack
 from cluster.errors import MAX_RETRY_AFTER_S, Overloaded
 from cluster.serving.batching.affinity import PREFIXES_PER_REPLICA, PrefixAffinity
 from cluster.serving.batching.prefixes import BLOCK_TOKENS, compute_anchors, count_unique_tokens

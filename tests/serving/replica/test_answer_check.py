@@ -17,8 +17,8 @@ from support.checkpoints import save_adapter
 from support.heads import PLAIN, save_family
 from support.scoring import forwards, load_engine, rewards, unrelated
 
+from cluster.engine.device.known_answers import compute_limit
 from cluster.engine.engine import Engine
-from cluster.engine.known_answers import compute_limit
 from cluster.errors import NotFinite
 from cluster.lab.chaos.damage import scale_weight
 from cluster.serving.protocol import Loading, Suspect

@@ -38,7 +38,7 @@ class Hub:
         self.load = Gate(folder / "load")
 
     def fetch(self, config):
-        logging.getLogger("cluster.engine.progress").info("Fetching %s", config.revision)
+        logging.getLogger("cluster.progress").info("Fetching %s", config.revision)
         self.download.pass_through()
         branch = self.folder / config.revision
         return replace(config, revision=branch.read_text()) if branch.exists() else config

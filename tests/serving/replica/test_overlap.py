@@ -9,8 +9,8 @@ import pytest
 from support.bad_gpu import LoneReplica
 from support.scoring import forwards, rewards, unrelated
 
+from cluster.engine.device.transfers import Download
 from cluster.engine.engine import Engine
-from cluster.engine.transfers import Download
 from cluster.lab.chaos.damage import scale_weight
 from cluster.serving.protocol import Suspect
 

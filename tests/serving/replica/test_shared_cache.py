@@ -22,7 +22,7 @@ CHAT = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "
 REPLICA = f"""
 import asyncio, sys
 from cluster import EngineConfig
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.serving.replica.backends import EngineFactory
 from cluster.serving.replica.replica import Replica
 from cluster.types import EncodedBatch

@@ -26,8 +26,8 @@ from support.serving import (
 from cluster import ClusterConfig, RewardService
 from cluster.config import EngineConfig
 from cluster.config.loader import parse_config
-from cluster.engine.loading.memory import estimate_weight_bytes
-from cluster.engine.process_locks import try_lock_until_exit
+from cluster.engine.device.process_locks import try_lock_until_exit
+from cluster.engine.weights.memory import estimate_weight_bytes
 from cluster.errors import ConfigError, DeadlineExceeded, ModelRefused
 from cluster.launch.serve.deploy import deploy, wait_until_running
 from cluster.launch.serve.footprints import list_footprints

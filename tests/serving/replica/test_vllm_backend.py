@@ -19,10 +19,10 @@ from support.serving import config_file
 from support.trained import add_sign_of_trl, save_eos_adapter
 from transformers import AutoTokenizer
 
+from cluster.checkpoint import locate
 from cluster.config import EngineConfig, FakeGpuConfig
 from cluster.config.loader import packaged
 from cluster.doctor import model_checks
-from cluster.engine.checkpoint import locate
 from cluster.engine.vllm import backend as vllm_backend
 from cluster.engine.vllm.process import WorkerProcess
 from cluster.errors import ConfigError, DeviceLost, ModelRefused

@@ -18,7 +18,7 @@ from cluster.calls.options import CallOptions
 from cluster.data.sample import Sample
 from cluster.doctor import run_checks
 from cluster.doctor.service import scoring_check
-from cluster.engine.encoding.templates import ChatTemplate
+from cluster.encoding.templates import ChatTemplate
 from cluster.errors import ConfigError, IncompleteInput
 from cluster.rewards.components import Question
 from cluster.serving.scoring.call import feed_at_once

@@ -11,7 +11,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from cluster import ClusterConfig
 from cluster.config.loader import parse_config
 from cluster.data.judge_input import JudgeInput
-from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError
 from cluster.rewards.validation import find_reward_problems
 

@@ -5,8 +5,8 @@ import json
 import re
 from functools import cache
 
+from cluster.checkpoint import locate
 from cluster.config import EngineConfig
-from cluster.engine.checkpoint import locate
 from cluster.errors import RewardError
 
 TINY = EngineConfig(model="tiny", device="cpu", dtype="float32")

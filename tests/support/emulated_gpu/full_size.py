@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import torch
 import transformers
 
-from cluster.engine.checkpoint import locate
-from cluster.engine.host_memory import release_cuda_cache
-from cluster.engine.loading.load_checks import register_classifier
+from cluster.checkpoint import locate
+from cluster.engine.device.host_memory import release_cuda_cache
+from cluster.engine.weights.load_checks import register_classifier
 
 GIB = 2**30
 LLAMA_8B = {

@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 from support.emulated_gpu.values import computed_values
 
-from cluster.engine import execution_plan
+from cluster.engine.startup import execution_plan
 
 MAX_PROBED_ROWS = 1024
 """The CPU computes every matmul, so loading probes 4 sizes instead of 64."""

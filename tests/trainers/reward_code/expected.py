@@ -9,7 +9,7 @@ import torch
 from trainers.reward_code.calls import Chat
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from cluster.engine.checkpoint import locate
+from cluster.checkpoint import locate
 
 
 def tag_tools(chat: Chat) -> Chat:

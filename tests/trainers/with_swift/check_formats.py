@@ -8,10 +8,10 @@ from swift.template import TEMPLATE_MAPPING, StdTemplateInputs
 from trainers.reward_models.toys import TINY, read_template
 from transformers import AutoTokenizer
 
-from cluster.engine.checkpoint.input_format import InputFormat
-from cluster.engine.checkpoint.swift_formats import FORMATS, find_swift_format
-from cluster.engine.encoding.rendering import render
-from cluster.engine.encoding.swift_template import select_swift_template
+from cluster.checkpoint.input_format import InputFormat
+from cluster.checkpoint.swift_formats import FORMATS, find_swift_format
+from cluster.encoding.rendering import render
+from cluster.encoding.swift_template import select_swift_template
 
 OPTIONS = [
     {},

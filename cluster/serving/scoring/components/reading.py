@@ -12,7 +12,7 @@ from cluster.data.conversation import Reader
 from cluster.data.converter import Converter
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
-from cluster.engine.encoding.policy import load_converter
+from cluster.encoding.policy import load_converter
 from cluster.errors import RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.scoring.served_encoder import ServedEncoder

@@ -1,0 +1,237 @@
+"""Encoder models (BERT, DeBERTa and others): Transformers' forward pass on padded batches.
+
+Sequences of similar length share a forward pass. For batch-invariant rewards (`numerics:
+invariant`), the shape of that pass depends only on a sequence's own length, so the same kernels run
+whatever else is in the batch. On a CPU, the BERT family runs without padding instead
+(`packed_bert`).
+
+Shape legend: B sequences of one forward pass, L padded length, K labels.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from cluster.checkpoint.labels import list_label_names, select_label
+from cluster.checkpoint.model_files import read_config_json
+from cluster.config import EngineConfig
+from cluster.encoding.encoder import PairEncoder
+from cluster.engine.batch.packing import Batch
+from cluster.engine.device.selection import compute_dtype, resolve_device
+from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
+from cluster.engine.forward.model import PackedRewardModel, unpack_sequences
+from cluster.engine.forward.packed_bert import PACKED_TYPES, PackedBert
+from cluster.engine.forward.prefix_cache import CachedForward
+from cluster.engine.invariance import list_linear_layers, transpose_weights
+from cluster.engine.weights.layer_list import locate_layers
+from cluster.engine.weights.loading import load_module
+from cluster.progress import heartbeat
+from cluster.types import ForwardPath, TokenIds
+
+log = logging.getLogger(__name__)
+
+CPU_PADDING, GPU_PADDING = (4, 128), (32, 4096)
+"""Batch shapes on a CPU and on a GPU, each as (m, n): sequences are padded to a multiple of m
+tokens, and a forward pass holds up to n tokens. A longer sequence runs alone."""
+FAST_BATCH_FACTOR = 8
+"""The factor by which `numerics: fast` raises the token limit of a forward pass. The default,
+batch-invariant mode fills every batch to a fixed size with dummy sequences, so large batches would
+waste work there."""
+
+
+class RowwiseLinear(nn.Linear):
+    """A linear layer that multiplies one input row at a time, which makes it batch-invariant.
+
+    Matmul kernels for small inputs round a row differently depending on its position in the batch.
+    """
+
+    def forward(self, input: Tensor) -> Tensor:
+        forward = super().forward
+        return torch.cat([forward(row.clone()) for row in torch.split(input, 1)])
+
+
+class EncoderClassifier(PackedRewardModel):
+    """A reward model that is a bidirectional encoder, such as BERT, with a classification head.
+
+    Every token attends to the response, so prefix sharing and the prefix cache do not apply.
+    """
+
+    def __init__(self, config: EngineConfig, encoder: PairEncoder) -> None:
+        device = resolve_device(config.device)
+        module = load_module(config, getattr(torch, config.dtype), device)
+        if compute_dtype(config, device) is torch.float32:
+            module.float()
+        super().__init__(module.eval().requires_grad_(False), "reference")
+        self._config = config
+        self._encoder = encoder
+        self._label_index = select_label(config, list_label_names(read_config_json(config)))
+        self._length_step, tokens = CPU_PADDING if device.type == "cpu" else GPU_PADDING
+        tokens *= FAST_BATCH_FACTOR if config.numerics == "fast" else 1
+        self._tokens_per_forward = min(tokens, config.token_budget)
+        self._invariance_by_length: dict[int, bool] = {}
+        self.packed: PackedBert | None = None
+        # Custom code may pool or mask differently from the architecture that it names.
+        has_custom_code = bool(getattr(module.config, "auto_map", None))
+        self._is_unbatched = config.numerics == "reference" or has_custom_code
+        if self._is_unbatched:
+            return
+        if device.type == "cpu":
+            transpose_weights(module)
+            self.packed = self._build_packed_forward()
+        if self.packed is None:
+            self._prune_last_layer()
+            if config.numerics == "invariant":
+                self._make_head_rowwise()
+
+    @torch.inference_mode()
+    def _build_packed_forward(self) -> PackedBert | None:
+        """Build a forward pass that needs no padding, or return None if this model cannot use it.
+
+        The architecture must be supported, and logits on random inputs must be close to those of
+        Transformers. With `numerics: invariant`, they must also be equal alone and in a batch.
+        """
+        if self.module.config.model_type not in PACKED_TYPES:
+            return None
+        invariant = self._config.numerics == "invariant"
+        packed = PackedBert(self.module, invariant)
+        rng = np.random.default_rng(0)
+        lengths = [min(length, self._encoder.max_tokens) for length in (5, 23, 70)]
+        rows = [rng.integers(0, self._encoder.vocab_size, n, np.int32) for n in lengths]
+        inputs = [self._build_model_inputs(ids[None]) for ids in rows]
+        batched = torch.stack(list(packed.compute_logits(inputs)))
+        unbatched = torch.stack([next(packed.compute_logits([sequence])) for sequence in inputs])
+        expected = torch.cat([self._compute_padded_logits([ids], len(ids)) for ids in rows])
+        bound = MAX_RELATIVE_ERROR[self.dtype]
+        if torch.allclose(batched, expected, bound, bound) and (
+            not invariant or batched.equal(unbatched)
+        ):
+            return packed
+        log.warning(
+            "The padding-free forward pass of the encoder model failed its self-check; using "
+            "padded batches instead, which may be slower. No action is needed."
+        )
+        return None
+
+    def _prune_last_layer(self) -> None:
+        """Save work by running the last layer's final three matmuls on the first token only.
+
+        The classification head uses only that token's hidden state, so the others are not needed.
+        """
+        config = self.module.config
+        layers = locate_layers(self.module)
+        reads_first_token = getattr(config, "classifier_pooling", "cls") == "cls"
+        if layers is None or config.model_type == "albert" or not reads_first_token:
+            return  # ALBERT runs the same layer at every depth.
+        for layer in list_linear_layers(getattr(*layers)[-1])[-3:]:
+            layer.register_forward_pre_hook(lambda _, inputs: inputs[0][:, :1].contiguous())
+
+    def _make_head_rowwise(self) -> None:
+        """Replace the linear layers of the pooler and the classifier with `RowwiseLinear`."""
+        for path, layer in self.module.named_modules():
+            in_head = "pooler" in path or not path.startswith(f"{self.module.base_model_prefix}.")
+            if in_head and type(layer) is nn.Linear:
+                layer.__class__ = RowwiseLinear
+
+    @property
+    def forward_path(self) -> ForwardPath:
+        if self._is_unbatched:
+            return "own"
+        return "padded" if self.packed is None else "packed"
+
+    def _check_head(self, module: Any) -> None:
+        """Skip the base class's check of the reward head.
+
+        An encoder model applies its classification head in its own forward pass, so any head works.
+        """
+
+    def forward(self, batch: Batch, cache: CachedForward | None = None) -> Tensor:
+        return torch.stack(list(map(self._select_reward, self.compute_logits(batch))))
+
+    def compute_logits(self, batch: Batch) -> list[Tensor]:
+        """Return each sequence's float32 logits for all labels."""
+        inputs = list(unpack_sequences(batch))
+        if self.packed is not None:
+            logits = self.packed.compute_logits(
+                [self._build_model_inputs(ids[None]) for ids in inputs]
+            )
+            return [logits_K.float() for logits_K in logits]
+        by_shape: dict[tuple[int, int], list[int]] = {}
+        for index, ids in enumerate(inputs):
+            by_shape.setdefault(self._choose_batch_shape(len(ids)), []).append(index)
+        by_index: dict[int, Tensor] = {}
+        for (size, length), indices in by_shape.items():
+            for start in range(0, len(indices), size):
+                group = indices[start : start + size]
+                rows = [inputs[index] for index in group]
+                if self._config.numerics == "invariant":
+                    rows += rows[:1] * (size - len(rows))
+                logits_BK = self._compute_padded_logits(rows, length).float().cpu()
+                by_index.update(zip(group, logits_BK, strict=False))
+        return [by_index[index] for index in range(len(inputs))]
+
+    def _choose_batch_shape(self, n_tokens: int) -> tuple[int, int]:
+        """Return the batch size and the padded length for a sequence of `n_tokens`."""
+        # Pad every sequence, because Transformers uses another kernel for an unpadded batch.
+        length = (n_tokens // self._length_step + 1) * self._length_step
+        size = self._tokens_per_forward // length
+        if self._is_unbatched or size < 2 or length > self._encoder.max_tokens:
+            return 1, n_tokens
+        if self._config.numerics == "invariant":
+            if length not in self._invariance_by_length:
+                self._invariance_by_length[length] = self._is_shape_invariant(size, length)
+            if not self._invariance_by_length[length]:
+                return 1, n_tokens
+        return size, length
+
+    def _is_shape_invariant(self, size: int, length: int) -> bool:
+        """Return whether identical sequences get identical activations in a batch of this shape."""
+        agreements: list[bool] = []
+
+        def compare(_: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+            batched = (rows for rows in (inputs[0], output) if len(rows) == size)
+            agreements.extend(torch.equal(rows, rows[:1].expand_as(rows)) for rows in batched)
+
+        ids = np.random.default_rng(0).integers(0, self._encoder.vocab_size, length - 1, np.int32)
+        with ExitStack() as hooks:
+            for layer in self.module.modules():
+                if isinstance(layer, nn.Linear):
+                    hooks.enter_context(layer.register_forward_hook(compare))
+            self._compute_padded_logits([ids] * size, length)
+        return all(agreements)
+
+    def _compute_padded_logits(self, rows: Sequence[TokenIds], length: int) -> Tensor:
+        """Pad `rows` to `length`, and return the logits of Transformers' forward pass."""
+        mask_BL = np.arange(length) < np.array([[len(ids)] for ids in rows])
+        ids_BL = np.full(mask_BL.shape, self.module.config.pad_token_id or 0)
+        ids_BL[mask_BL] = np.concatenate(rows)
+        mask = torch.tensor(mask_BL, dtype=torch.long, device=self.device)
+        logits_BK: Tensor = self.module(
+            **self._build_model_inputs(ids_BL), attention_mask=mask
+        ).logits
+        heartbeat.beat()
+        return logits_BK
+
+    def _build_model_inputs(self, ids_BL: TokenIds) -> dict[str, Tensor]:
+        """Return the model's `input_ids`, and its `token_type_ids` if it uses them."""
+        ids = torch.tensor(ids_BL, dtype=torch.long, device=self.device)
+        if self._encoder.separator_id is None or self.module.config.model_type == "distilbert":
+            return {"input_ids": ids}
+        separators = ids == self._encoder.separator_id
+        return {"input_ids": ids, "token_type_ids": (separators.cumsum(1) > separators).long()}
+
+    def _select_reward(self, logits_K: Tensor) -> Tensor:
+        """Return the selected label's logit, after the configured activation."""
+        if not logits_K.isfinite().all():
+            # Stay non-finite so that the engine reports an error. An activation could give 0 or 1.
+            return logits_K.sum()
+        if self._config.activation == "softmax":
+            return logits_K.softmax(0)[self._label_index]
+        logit = logits_K[self._label_index]
+        return logit.sigmoid() if self._config.activation == "sigmoid" else logit

@@ -1,0 +1,109 @@
+"""Fused layers self-check: the fused layers must be as accurate as the Transformers layers.
+
+A float32 copy of the model gives the reference for a few short conversations. The fused layers must
+match it in float32, where rounding is too small to hide a fault. For a 16-bit model, the copy is
+then rounded to that dtype and run through both kinds of layers. In the Transformers layers, PEFT
+runs an adapter.
+
+Shape legend: N conversations, D hidden size.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from cluster.engine.batch.packing import pack
+from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
+from cluster.engine.forward.llama_layers import build_fused_layers
+from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.kernels import Kernels, eager, load_kernels
+from cluster.engine.kernels.transformers_attention import select_exact_attention, set_attention
+from cluster.engine.startup.self_checks.reduced_model import (
+    copy_to_float32,
+    is_half_only,
+    limit_layers,
+    remove_towers,
+)
+from cluster.engine.startup.self_checks.trials import (
+    MIN_SHARED_TOKENS,
+    build_trial_chats,
+    disable_tf32,
+    measure_relative_error,
+    run_transformers_forward,
+)
+from cluster.engine.weights.fp8 import disable_input_rounding, find_fp8_layers
+
+FP8_MARGIN = 1.02
+"""The fused kernels' error in quantizing hidden states to FP8 may be this many times torch's."""
+CHAT_TOKENS = 128
+"""The maximum number of tokens in each of the self-check's random test conversations."""
+LAYERS_NOISE = 2.0**-8
+"""A margin for bfloat16 rounding. The fused layers' relative error may be twice that of the
+Transformers layers, plus at most this much."""
+
+
+@disable_tf32()
+@torch.inference_mode()
+def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = None) -> bool:
+    """Return whether the fused layers with `kernels` are as accurate as the Transformers layers."""
+    reduced = copy_to_float32(model.module)
+    with limit_layers(model.module), remove_towers(model.module):
+        originals = list(model.module.parameters())
+    chats = build_trial_chats(reduced.config, CHAT_TOKENS)
+    batch = pack(chats, model.numerics, MIN_SHARED_TOKENS)
+
+    def measure_error() -> float:
+        return measure_relative_error(trial.compute_pooled(batch), truth_ND)
+
+    exact = select_exact_attention(reduced.config, model.transformers_attention)
+    set_attention(reduced, exact)
+    with disable_input_rounding(reduced):  # FP8's rounding of the inputs would hide a fault.
+        truth_ND = run_transformers_forward(reduced, chats).hidden_ND
+        attention = "eager" if is_half_only(model) else model.attention
+        trial = PackedRewardModel(reduced, model.numerics, attention=attention)
+        trial.fused_layers = build_fused_layers(reduced, kernels)
+        if trial.fused_layers is None:
+            return True
+        kernels = trial.fused_layers.kernels
+        if measure_error() > MAX_RELATIVE_ERROR[torch.float32]:
+            return False
+        if model.dtype is not torch.float32:
+            trial.fused_layers = None
+            trial.attention = model.attention
+            _share_embeddings(reduced, model.module)
+            for (name, copied), original in zip(reduced.named_parameters(), originals, strict=True):
+                # A copied LoRA matrix is an inference tensor, so it cannot multiply shared data.
+                is_shared = original.is_cuda and ".lora_" not in name
+                if copied is not original:
+                    copied.data = original.data if is_shared else original.data.clone()
+            baseline = measure_error()
+            trial.fused_layers = build_fused_layers(reduced, kernels)
+            if not measure_error() <= 2 * baseline + LAYERS_NOISE < math.inf:
+                return False
+    if not find_fp8_layers(reduced):
+        return True
+    ops = load_kernels(kernels, model.device, model.dtype)
+    return _quantizes_like_torch(ops, truth_ND.to(model.dtype))
+
+
+def _share_embeddings(reduced: Any, module: Any) -> None:
+    """Give `reduced` the token embeddings of `module`. An adapter may have added a second table."""
+    copies, originals = (each.get_input_embeddings().modules() for each in (reduced, module))
+    for copied, original in zip(copies, originals, strict=True):
+        if isinstance(copied, nn.Embedding):
+            copied.weight = original.weight
+
+
+def _quantizes_like_torch(kernels: Kernels, inputs_ND: Tensor) -> bool:
+    """Return whether `kernels` find torch's FP8 scales, and round the inputs as closely."""
+    results = kernels.quantize_rows(inputs_ND), eager.quantize_rows(inputs_ND)
+    error, baseline = (
+        measure_relative_error(values_ND.float() * scales_N1, inputs_ND.float())
+        for values_ND, scales_N1 in results
+    )
+    (_, scales_N1), (_, expected_N1) = results
+    return torch.allclose(scales_N1, expected_N1, atol=0) and error <= FP8_MARGIN * baseline
