@@ -258,3 +258,21 @@ def save_random_llama(folder: Path, width: int, n_layers: int) -> Path:
         auto.from_config(config, dtype=torch.bfloat16).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return folder
+
+
+@pytest.fixture(scope="session")
+def tiny():
+    """Return the encoder of the built-in model."""
+    from cluster import EngineConfig
+    from cluster.encoding.encoder import ChatEncoder
+
+    return ChatEncoder.load(EngineConfig(model="tiny"))
+
+
+@pytest.fixture(scope="session")
+def tiny_tokenizer():
+    from transformers import AutoTokenizer
+
+    from cluster.checkpoint import locate
+
+    return AutoTokenizer.from_pretrained(locate("tiny"))

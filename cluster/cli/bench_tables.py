@@ -76,10 +76,16 @@ def _render_engine(result: Result) -> View:
         yield _build_table(title, rows, {"candidate": "{contender}"}, figures)
 
 
+def _describe_checks(result: Result) -> str:
+    times = (f"{name} {seconds:.2f} s" for name, seconds in result["check_s"].items())
+    return f"Self-checks: {', '.join(times) or 'none'}"
+
+
 def _render_checkpoint(result: Result) -> View:
     """Yield one table and one line of throughput ratios per workload."""
     yield _describe_machine(result)
     yield f"{result['model']} in {result['compute_dtype']}: {result['execution_plan']}"
+    yield _describe_checks(result)
     for name, row in result["workloads"].items():
         rates = ((label, f"{rate:,.0f}") for label, rate in row["tokens_per_s"].items())
         yield table(_describe_workload(name, row), ["candidate"], ["tokens/s"], rates)
@@ -100,6 +106,7 @@ def _render_family(result: Result) -> View:
     yield "{shape} with {layers} layers and random weights, in {compute_dtype}".format_map(result)
     for name, about in result["candidates"].items():
         yield f"{name}: {about}"
+    yield _describe_checks(result)
     for name, row in result["workloads"].items():
         rates = (
             (label, f"{rate:,.0f}", f"{1000 * row['tokens'] / rate:,.1f}")

@@ -3,7 +3,16 @@
 It runs in a replica, or in any process that scores without a service. It may import `encoding` and
 the layers below it, but not `rewards`, Ray or an HTTP framework.
 
-These are its layers. Each may import only from the rows below its own:
+A batch of token ids meets these files in order:
+
+1. `engine.py`: `Engine.score` divides it by adapter.
+2. `forward/batch_scorer.py` splits it by the token budget, and looks it up in the prefix cache.
+3. `batch/packing.py` packs each part as a tree in which a shared prefix appears once.
+4. `forward/packed.py` pads that, prepares attention, and calls the layers, as its `Plan` says.
+5. `forward/llama_layers.py`, or `transformers_layers.py` for other families, runs the decoder.
+6. `forward/head.py` turns each chat's last hidden state into its reward.
+
+These are the engine's layers. Each may import only from the rows below its own:
 
 | place               | job                                                                |
 |---------------------|--------------------------------------------------------------------|

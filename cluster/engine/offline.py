@@ -15,8 +15,8 @@ from cluster.data.placeholders import find_lost_media
 from cluster.data.results import catch_invalid, require_reward, valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.data.turns import EncodedTurns, encode_samples
+from cluster.engine.batch.budget import FORWARDS_PER_STEP
 from cluster.engine.engine import Engine
-from cluster.engine.forward.batch_scorer import FORWARDS_PER_STEP
 from cluster.errors import RewardError
 from cluster.types import Conversation, Encoding, ModelInfo, Score
 

@@ -174,7 +174,7 @@ class VerifyReport(Stored):
     def ulp(self) -> float:
         """One unit in the last place of the weights' dtype, at the largest reference reward."""
         largest = max((abs(row.pipeline) for row in self._scored), default=0.0)
-        return math.ldexp(1.0, math.frexp(largest)[1] - SIGNIFICANT_BITS[self.info.dtype])
+        return compute_ulp(largest, self.info.dtype)
 
     @property
     def max_difference(self) -> float:
@@ -444,6 +444,11 @@ def require_parity(config: EngineConfig) -> VerifyReport:
             "each test chat, or serve without verify_at_start"
         )
     return report
+
+
+def compute_ulp(reward: float, dtype: str) -> float:
+    """Return the spacing of the numbers of `dtype` around `reward`."""
+    return math.ldexp(1.0, math.frexp(reward)[1] - SIGNIFICANT_BITS[dtype])
 
 
 def get_bound_ulp(info: ModelInfo) -> float:

@@ -23,8 +23,8 @@ from support.scoring import group, rewards, unrelated
 from cluster import EngineConfig
 from cluster.engine.device.host_memory import release_cuda_cache
 from cluster.engine.engine import Engine
-from cluster.engine.forward.model import PackedRewardModel
 from cluster.engine.startup.footprint import describe_max_tokens_saving, estimate_footprint_gib
+from cluster.engine.weights.loaded_model import load_decoder
 from cluster.errors import ModelRefused
 
 pytestmark = [pytest.mark.cards("H100"), pytest.mark.usefixtures("_unlimited")]
@@ -130,14 +130,14 @@ def test_a_model_loads_under_its_default_limit(tmp_path, case):
 
 
 def test_a_passing_shortage_does_not_leave_a_hybrid_unpacked(tmp_path, monkeypatch):
-    def load_once_without_memory(*args, original=PackedRewardModel.load):
+    def load_once_without_memory(*args, original=load_decoder):
         monkeypatch.undo()
         with suppress(torch.OutOfMemoryError):
             torch.empty(2**40, dtype=torch.uint8, device="cuda")
         return original(*args)
 
     config = configure(tmp_path, QWEN35_9B | {"num_hidden_layers": 4}, SMALL)
-    monkeypatch.setattr(PackedRewardModel, "load", load_once_without_memory)
+    monkeypatch.setattr("cluster.engine.engine.load_decoder", load_once_without_memory)
     assert Engine.load(config).info.forward == "packed"
 
 

@@ -152,5 +152,5 @@ def test_sleep_frees_everything_and_waking_can_be_retried(llama_8b):
     with only_free(10), pytest.raises(torch.OutOfMemoryError):
         engine.wake()
     engine.wake()
-    assert engine.model.graphs.sizes == (128, 256, 512)
+    assert engine.forward.graphs.sizes == (128, 256, 512)
     rewards(engine, FULL_BATCH)

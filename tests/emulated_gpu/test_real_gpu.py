@@ -16,7 +16,7 @@ from support.scoring import alone, load_engine, rewards
 from cluster import Encoding, Score
 from cluster.engine.device.host_memory import release_cuda_cache
 from cluster.engine.device.selection import read_gpu_uuids
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
 
 pytestmark = pytest.mark.cards("real")
 SETTINGS = {"device": "cuda", "head_dtype": "float32", "prompt_cache_mib": 256}
@@ -194,7 +194,7 @@ def test_a_failed_capture_leaves_the_process_healthy(random_checkpoint, monkeypa
 def test_an_adapter_that_cannot_be_captured_leaves_the_others_their_graphs(
     random_checkpoint, tmp_path, monkeypatch
 ):
-    def read_on_the_host(self, pooled, original=PackedRewardModel.apply_head):
+    def read_on_the_host(self, pooled, original=PackedForward.apply_head):
         pooled.max().item()
         return original(self, pooled)
 
@@ -205,7 +205,7 @@ def test_an_adapter_that_cannot_be_captured_leaves_the_others_their_graphs(
     engine = load_engine(random_checkpoint, **SETTINGS)
     expected = rewards(engine, draw(30))
     with monkeypatch.context() as patch:
-        patch.setattr(PackedRewardModel, "apply_head", read_on_the_host)
+        patch.setattr(PackedForward, "apply_head", read_on_the_host)
         engine = add(engine, "a")
     engine = add(engine, "a", "b")
 
@@ -233,6 +233,7 @@ import asyncio, sys, torch
 from support.scoring import unrelated
 from cluster import EngineConfig
 from cluster.engine.engine import Engine
+from cluster.engine.forward.packed import PackedForward
 from cluster.serving.replica.replica import Replica
 from cluster.types import EncodedBatch
 
@@ -241,11 +242,11 @@ async def main():
     await replica.reconfigure({})
     print("loaded", flush=True)
     index = torch.tensor([9], device="cuda")
-    def compute_rewards(*args, original=Engine.compute_rewards):
+    def compute_rewards(*args, original=PackedForward.compute_rewards):
         rewards = original(*args)
         rewards[index]
         return rewards
-    Engine.compute_rewards = compute_rewards
+    PackedForward.compute_rewards = compute_rewards
     print(await replica.score(EncodedBatch.from_encodings(unrelated(30))))
 
 asyncio.run(main())

@@ -16,11 +16,13 @@ from cluster.calls.weight_chunks import pack_into_chunks
 from cluster.engine.device.memory_limit import CONTEXT_BYTES, GIB
 from cluster.engine.engine import Engine
 from cluster.engine.forward.llama_layers import LlamaLayers
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.plan import Plan
 from cluster.engine.forward.prefix_cache import count_bytes_per_token
 from cluster.engine.kernels.attention import varlen
 from cluster.engine.startup.footprint import estimate_footprint_gib
-from cluster.engine.startup.self_checks import are_fused_layers_accurate, check_packing
+from cluster.engine.startup.self_checks import check_fused_layers, check_packing
+from cluster.engine.weights.loaded_model import load_decoder
 
 CHATS = [
     replace(chat, input_ids=chat.input_ids + 6)  # Without the pad token.
@@ -95,22 +97,23 @@ def test_the_float32_checks_find_a_fault_of_1_percent_without_copying_weights(
     random_checkpoint, monkeypatch
 ):
     monkeypatch.setattr("cluster.engine.weights.merged_linear.UPCAST_VALUES", 3000)
-    model = PackedRewardModel.load(EngineConfig(model=str(random_checkpoint), device="cuda"))
+    model = load_decoder(EngineConfig(model=str(random_checkpoint), device="cuda"))
+    forward = PackedForward(model, Plan("varlen", "invariant"))
     before = {name: (x.data_ptr(), x.cpu()) for name, x in model.module.state_dict().items()}
 
-    assert are_fused_layers_accurate(model)
-    assert check_packing(model, 2048) is None
+    assert check_fused_layers(forward, "torch") is None
+    assert check_packing(forward, 2048) is None
     for name, x in model.module.state_dict().items():
         assert x.data_ptr() == before[name][0]
         assert torch.equal(x.cpu(), before[name][1])
 
     run_mlp = LlamaLayers._run_mlp
-    pooled = PackedRewardModel.compute_pooled
+    pooled = PackedForward.compute_pooled
     monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: 1.01 * run_mlp(*args))
-    assert not are_fused_layers_accurate(model)
+    assert "differs" in check_fused_layers(forward, "torch")
 
-    monkeypatch.setattr(PackedRewardModel, "compute_pooled", lambda *args: 1.01 * pooled(*args))
-    assert "hidden states differ" in check_packing(model, 2048)
+    monkeypatch.setattr(PackedForward, "compute_pooled", lambda *args: 1.01 * pooled(*args))
+    assert "hidden states differ" in check_packing(forward, 2048)
 
 
 def test_an_adapter_is_added_to_a_running_engine(random_checkpoint, tmp_path):
@@ -154,7 +157,7 @@ def test_a_memory_limit_holds_with_graphs_and_through_sleep(
 
     assert rewards(engine, CHATS) == first
     assert first == expected(random_checkpoint)
-    assert (engine.model.graphs is not None) == has_graphs
+    assert (engine.forward.graphs is not None) == has_graphs
     assert list_fallbacks(engine.info) == []
     assert torch.cuda.max_memory_reserved() <= limit * GIB - CONTEXT_BYTES
 

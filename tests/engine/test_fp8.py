@@ -55,7 +55,7 @@ def test_fp8_has_its_own_revision_and_uses_the_estimated_memory(load):
     assert engine.score(CHATS)[0].revision == f"{plain.info.revision}+fp8"
     assert engine.changed() == set()
     assert engine.info.n_parameters == plain.info.n_parameters
-    held = sum(each.nbytes for each in engine.model.parameters())
+    held = sum(each.nbytes for each in engine.model.module.parameters())
     assert held == estimate_weight_bytes(engine.config) < estimate_weight_bytes(plain.config)
 
 

@@ -13,10 +13,13 @@ from cluster import Encoding
 from cluster.engine.batch.packing import pack
 from cluster.engine.batch.padding import pad_rows
 from cluster.engine.device.host_memory import release_cuda_cache
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.plan import Plan
 from cluster.engine.kernels.attention import list_gpu_kernels, load_backend, load_training_backend
 from cluster.engine.weights.fp8 import quantize
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.lab.bench import models
+from cluster.rlhf.training.trainable import TrainableModel
 
 needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs CUDA and TEST_GPU=1")
 
@@ -48,7 +51,7 @@ def test_cuda_rewards_are_batch_invariant_with_and_without_graphs(load, mix):
         load(device="cuda", numerics="invariant", head_dtype="float32", cuda_graph_rows=rows)
         for rows in (0, 512)
     )
-    assert graphed.model.graphs.sizes[-2:] == (256, 512)
+    assert graphed.forward.graphs.sizes[-2:] == (256, 512)
     expected = alone(plain, mix)
     assert rewards(plain, mix) == expected
     assert alone(graphed, mix) == expected
@@ -86,12 +89,12 @@ def test_a_sleeping_engine_holds_no_gpu_memory(random_checkpoint):
 @pytest.mark.thorough
 @pytest.mark.parametrize("numerics", ["invariant"])
 def test_no_chat_that_fits_the_device_is_lost_to_padding(engine, monkeypatch):
-    def small(batch, forward, original=engine.compute_rewards):
-        if pad_rows(batch, engine.model.row_sizes).n_unique_tokens > 1280:
+    def small(batch, cache, original=engine.forward.compute_rewards):
+        if pad_rows(batch, engine.forward.plan.row_sizes).n_unique_tokens > 1280:
             raise torch.OutOfMemoryError("too much")
-        return original(batch, forward)
+        return original(batch, cache)
 
-    monkeypatch.setattr(engine, "compute_rewards", small)
+    monkeypatch.setattr(engine.forward, "compute_rewards", small)
     assert len(rewards(engine, unrelated(300, 1270, 500, 400, 700))) == 5
 
 
@@ -107,10 +110,10 @@ def test_varlen_gives_correct_gradients_under_autocast(random_checkpoint, varlen
     model = load_engine(random_checkpoint, numerics="fast", dtype="float32", device="cpu").model
     grads = []
     for attention in ("varlen", "padded"):
-        trained = PackedRewardModel(model.module.requires_grad_(), "fast", attention=attention)
+        trained = TrainableModel(model.module.requires_grad_(), "fast", attention=attention)
         with torch.autocast("cpu", torch.bfloat16):
             loss = trained(pack(unrelated(30, 50))).square().sum()
-        grads.append(torch.autograd.grad(loss, list(model.parameters())))
+        grads.append(torch.autograd.grad(loss, list(model.module.parameters())))
     assert varlen_calls
     for actual, expected in zip(*grads, strict=True):
         torch.testing.assert_close(actual, expected, rtol=0.2, atol=0.05 * expected.abs().max())
@@ -139,11 +142,12 @@ def test_the_attention_backend_depends_on_the_device_and_dtype(
 def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load, monkeypatch):
     """Accelerate moves a model after it is created, and evaluates without gradients."""
     engine = load(numerics="fast", device="cpu", compute="model")
-    monkeypatch.setattr(PackedRewardModel, "device", torch.device("cuda"))
+    trained = TrainableModel(engine.model.module)
+    monkeypatch.setattr(LoadedModel, "device", torch.device("cuda"))
     monkeypatch.setattr(torch.cuda, "get_device_capability", Mock(side_effect=InterruptedError))
-    monkeypatch.setattr("cluster.engine.forward.model.upload_together", Mock())
-    with pytest.raises(InterruptedError):
-        engine.score(unrelated(5))
+    monkeypatch.setattr("cluster.rlhf.training.trainable.upload_together", lambda arrays, _: arrays)
+    with pytest.raises(InterruptedError), torch.no_grad():
+        trained(pack(unrelated(5)))
 
 
 @pytest.mark.thorough
@@ -152,8 +156,7 @@ def test_an_8b_forward_in_fp8_stays_on_its_device():
     module = models.build("8b", torch.device("meta"))
     quantize(module, torch.device("meta"))
     batch = pack([*group(3, prompt=5000), *unrelated(30)], "fast")
-    with torch.no_grad():
-        actual = PackedRewardModel(module, "fast", attention="varlen")(batch)
+    actual = PackedForward(LoadedModel.of(module), Plan("varlen")).compute_rewards(batch)
     assert actual.device.type == "meta"
     assert actual.dtype == torch.float32
     assert actual.shape == (4,)

@@ -13,7 +13,7 @@ from transformers.models.qwen3.modeling_qwen3 import Qwen3RMSNorm, apply_rotary_
 
 from cluster.engine.device.cpu_features import has_features
 from cluster.engine.forward.compiled import has_compiler
-from cluster.engine.forward.llama_layers import build_fused_layers
+from cluster.engine.forward.llama_layers import LlamaLayers, merge_weights
 from cluster.engine.kernels import cpu, eager, gpu, list_supported_kernels, load_kernels
 
 EPS = 1e-2
@@ -272,7 +272,7 @@ def test_a_forward_pass_with_triton_kernels_agrees_with_transformers():
         attention = torch.nn.functional.scaled_dot_product_attention
         return attention(query, key, value, is_causal=True, enable_gqa=True).transpose(0, 1)
 
-    actual_ND = build_fused_layers(module, "triton").compute_pooled(ids_T, ids_T, attend, rows_N)
+    actual_ND = LlamaLayers(module, "triton").compute_pooled(ids_T, ids_T, attend, rows_N)
     torch.testing.assert_close(actual_ND, expected_ND)
 
 
@@ -282,7 +282,7 @@ def test_merging_weights_needs_little_gpu_memory():
         module = build_qwen3(hidden_size=1024, intermediate_size=4096, num_hidden_layers=32)
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_reserved()
-    build_fused_layers(module)
+    merge_weights(module)
     weights = sum(parameter.nbytes for parameter in module.parameters())
     assert torch.cuda.max_memory_reserved() - before < 0.2 * weights
 

@@ -28,9 +28,11 @@ from cluster.engine import invariance
 from cluster.engine.batch.packing import pack
 from cluster.engine.batch.padding import pad_rows
 from cluster.engine.device import cublas
+from cluster.engine.device.cpu_features import has_bfloat16_instructions
 from cluster.engine.device.selection import compute_dtype
 from cluster.engine.invariance import bucket_sizes, probing
-from cluster.engine.startup import execution_plan
+from cluster.engine.startup import batching_choice
+from cluster.engine.startup.record import Startup
 from cluster.engine.startup.self_checks import batch_invariance
 
 FLOAT32_BOUND = 1e-5
@@ -141,7 +143,7 @@ def test_bucket_sizes_give_each_thread_whole_vectors():
 def test_an_odd_thread_count_gets_different_bucket_sizes(random_checkpoint):
     skip_if_blas_rounds_by_row_position()
     torch.set_num_threads(3)
-    sizes = load_engine(random_checkpoint, dtype="float32").model.row_sizes
+    sizes = load_engine(random_checkpoint, dtype="float32").forward.plan.row_sizes
     assert [size for size in sizes if size % 128 and size > 64]
     assert not [size for size in sizes if size % 192 and size > 1024]
 
@@ -165,7 +167,7 @@ def test_transposed_weights_are_batch_invariant_at_large_bucket_sizes():
     invariance.transpose_weights(layers)
     assert [layer.weight.stride() for layer in layers] == [(1, 1536), (1, 512)]
     assert {1024, 2048} <= set(probing.find_agreeing_sizes(layers, 3000))
-    if invariance.has_bfloat16_instructions():  # Emulated bfloat16 would take minutes.
+    if has_bfloat16_instructions():  # Emulated bfloat16 would take minutes.
         assert {1024, 2048} <= set(probing.find_agreeing_sizes(layers.bfloat16(), 3000))
 
 
@@ -173,10 +175,11 @@ def test_the_layout_of_an_adapter_leaves_the_merged_weights_of_its_base_updatabl
     random_checkpoint, monkeypatch
 ):
     monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_fp16_supported", lambda: False)
-    model = load_engine(random_checkpoint, dtype="float16", compute="model", numerics="fast").model
+    engine = load_engine(random_checkpoint, dtype="float16", compute="model", numerics="fast")
+    model = engine.model
     invariance.transpose_weights(model.module.base_model)
     model.module.base_model.layers[0].mlp.down_proj.weight.zero_()
-    assert not model.fused_layers.list_matmuls()[3].weight.any()
+    assert not engine.forward.layers.list_matmuls()[3].weight.any()
 
 
 def test_cpu_bucket_sizes_are_few_close_and_limited_by_a_flop_budget(monkeypatch):
@@ -263,11 +266,10 @@ def test_a_batch_beyond_the_largest_bucket_shares_prefixes_and_is_invariant(
     expected = alone(engine, chats)
 
     sizes = []
-    monkeypatch.setattr(engine.model, "row_sizes", (64, 128))
-    fused = engine.model.fused_layers
+    monkeypatch.setattr(engine, "forward", engine.forward.vary(row_sizes=(64, 128)))
     for layer in (
-        fused.list_matmuls()
-        if fused
+        engine.forward.layers.list_matmuls()
+        if engine.forward.plan.fused_kernels
         else invariance.list_linear_layers(engine.model.module.base_model)
     ):
         counted = partial(lambda run, x: sizes.append(x.shape[-2]) or run(x), layer.forward)
@@ -287,12 +289,13 @@ def test_a_batch_dependent_layer_fails_the_self_check(random_checkpoint, caplog,
         return output * 1.01 if output.shape[1] >= max(tried, default=512) else output
 
     engine = load_engine(random_checkpoint, head_dtype="float32", layers="model")
-    engine.model.row_sizes = invariance.candidate_sizes("cuda", 4352)
+    forward = engine.forward.vary(row_sizes=invariance.candidate_sizes("cuda", 4352))
     engine.model.module.base_model.layers[0].mlp.register_forward_hook(by_rows)
     with patch.object(type(engine.model), "device", torch.device(device)):
-        assert batch_invariance.list_trial_sizes(engine.model) == tried
+        assert batch_invariance.list_trial_sizes(forward) == tried
     with patch.object(batch_invariance, "list_trial_sizes", return_value=tried):
-        execution_plan.enforce_batch_invariance(engine.model, 2048)
+        startup = Startup.of(engine.model, 2048)
+        engine.forward = batching_choice.enforce_batch_invariance(forward, startup)
     assert max_chats_per_forward(engine) == caplog.text.count("one conversation per forward") == 1
 
 
@@ -309,7 +312,7 @@ def test_split_k_is_disabled_without_overriding_the_environment(smallest_checkpo
 
 def test_the_head_pads_its_input_to_the_minimum_row_count(load):
     """Below 16 rows, CUDA sums each row in a different order. See `MIN_HEAD_ROWS`."""
-    head = load().model.apply_head
+    head = load().forward.apply_head
     summed = Mock(wraps=torch.sum)
     with patch.object(torch.Tensor, "sum", lambda *args: summed(*args)):
         assert torch.equal(head(torch.ones(3, 64)), head(torch.ones(40, 64))[:3])

@@ -13,7 +13,7 @@ from cluster import EngineConfig, OfflineScorer, verify
 from cluster.checkpoint import InputFormat, locate
 from cluster.config import FakeGpuConfig
 from cluster.engine import parity
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.startup import self_checks
 from cluster.engine.verify.published_scores import PUBLISHED, Published
 from cluster.errors import ModelRefused
@@ -47,13 +47,11 @@ def test_reference_numerics_match_bitwise_with_any_bos_and_head_dtype(config, dt
 def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypatch, numerics):
     config = replace(config, numerics=numerics)
     correct = verify(config)
-    head = PackedRewardModel.apply_head
+    head = PackedForward.apply_head
     assert correct.passed
     assert "checked at load" in correct.findings[-1]
     monkeypatch.setattr(self_checks.packing, "describe_difference", lambda *_: None)
-    monkeypatch.setattr(
-        PackedRewardModel, "apply_head", lambda *args: head(*args) + 3 * correct.ulp
-    )
+    monkeypatch.setattr(PackedForward, "apply_head", lambda *args: head(*args) + 3 * correct.ulp)
     result = verify(config)
     assert result.max_difference <= result.bound_ulp * result.ulp
     assert not result.float32.passed

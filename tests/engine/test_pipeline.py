@@ -39,7 +39,7 @@ def test_a_batch_is_launched_before_the_last_one_is_read_and_loses_no_hit(random
     engine, plain = (load_engine(random_checkpoint, **SETTINGS) for _ in range(2))
     chats = group(4, prompt=100, response=70)
     events = []
-    engine.compute_rewards = note("launch", engine.compute_rewards)
+    engine.forward.compute_rewards = note("launch", engine.forward.compute_rewards)
     with overlapped(), patch.object(Download, "read", note("read", Download.read)):
         actual = rewards(engine, chats)
 

@@ -19,11 +19,12 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 from cluster import Encoding
 from cluster.calls.weight_chunks import pack_into_chunks
 from cluster.engine.device.cpu_features import has_features
-from cluster.engine.forward.model import PackedRewardModel
 from cluster.engine.kernels.cpu import INSTRUCTION_SETS
 from cluster.engine.kernels.recurrence import chunked, delta_rules, native, pieces
-from cluster.engine.startup import execution_plan, self_checks
+from cluster.engine.startup import planning, self_checks
 from cluster.engine.startup.self_checks import reduced_model
+from cluster.rlhf.config import TrainConfig
+from cluster.rlhf.training.model import load_starting_model
 
 LONG = DELTA_NET | {"max_position_embeddings": 1024}
 EXACT = {"dtype": "float32"}
@@ -37,7 +38,7 @@ def hybrid(tmp_path_factory):
 @pytest.fixture(scope="module", params=["native", "torch"])
 def engine(request, hybrid):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(execution_plan, "list_scan_choices", lambda *_: [request.param])
+        patch.setattr(planning, "list_scan_choices", lambda *_: [request.param])
         loaded = load_engine(hybrid, **EXACT)
     if loaded.info.forward == "alone":
         skip_if_blas_rounds_by_row_position()
@@ -120,7 +121,7 @@ def fla(hybrid, monkeypatch):
     monkeypatch.setitem(sys.modules, "fla", package)
     monkeypatch.setitem(sys.modules, "fla.ops.gated_delta_rule", package)
     monkeypatch.setattr(delta_rules, "_list_autotuners", list)
-    monkeypatch.setattr(execution_plan, "list_scan_choices", lambda *_: ["fla", "torch"])
+    monkeypatch.setattr(planning, "list_scan_choices", lambda *_: ["fla", "torch"])
     return package
 
 
@@ -165,7 +166,7 @@ def drop_states(monkeypatch):
 def test_a_dropped_state_fails_each_self_check(hybrid, monkeypatch, check):
     drop_states(monkeypatch)
     if check == "packing":
-        monkeypatch.setattr(self_checks, "is_scan_accurate", lambda *_: True)
+        monkeypatch.setattr(self_checks, "check_scan", lambda *_: None)
     engine = load_engine(hybrid, **EXACT)
     assert engine.info.forward == "own"
     assert ("no scan" if check == "scan" else "hidden states differ") in engine.info.not_packed
@@ -198,9 +199,8 @@ def test_the_scan_follows_an_update_of_its_weights(hybrid, tmp_path):
 
 
 def test_training_keeps_the_transformers_forward_pass(hybrid):
-    model = PackedRewardModel(AutoModelForSequenceClassification.from_pretrained(hybrid))
-    self_checks.select_forward_mode(model, 256)
-    assert model.forward_path == "own"
+    start = load_starting_model(TrainConfig(model=str(hybrid), max_tokens=256))
+    assert start.model.own_attention == "sdpa"
 
 
 @pytest.mark.thorough

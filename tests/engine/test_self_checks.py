@@ -14,14 +14,14 @@ from support.scoring import load_engine
 from support.varlen import emulated, engine_as_on_gpu
 
 from cluster import EngineConfig
+from cluster.engine.forward.compiled import CompiledLayers
 from cluster.engine.forward.llama_layers import LlamaLayers
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.forward.prefix_cache import CachedForward
 from cluster.engine.invariance import RowProbe, probing
 from cluster.engine.kernels import eager
 from cluster.engine.kernels.cpu import NativeKernels
-from cluster.engine.startup import execution_plan
-from cluster.engine.startup.self_checks import is_batch_invariant
+from cluster.engine.startup.self_checks import check_batch_invariance
 from cluster.engine.verify.reference import TransformersReference
 from cluster.errors import ModelRefused
 
@@ -63,11 +63,11 @@ def test_a_hit_at_the_wrong_position_disables_the_cache(
 ):
     """The cached keys and values are right, so only the hidden states show this fault."""
 
-    def shift(self, batch, cache=None, watch=None, original=PackedRewardModel.compute_pooled):
+    def shift(self, batch, cache=None, watch=None, original=PackedForward.compute_pooled):
         positions = batch.position_ids_T + (batch.n_cached > 0)
         return original(self, replace(batch, position_ids_T=positions), cache, watch)
 
-    monkeypatch.setattr(PackedRewardModel, "compute_pooled", shift)
+    monkeypatch.setattr(PackedForward, "compute_pooled", shift)
     engine = load_engine(random_checkpoint, numerics=numerics, compute=compute)
     assert engine.prompt_stats.max_bytes == 0
     assert "hidden states" in engine.info.fallbacks[-1]
@@ -78,10 +78,10 @@ def test_one_token_that_rounds_differently_in_a_batch_fails_the_invariance_check
         if output.shape[1] >= 512:
             output[0, 200, :4] *= 1.01
 
-    model = load_engine(random_checkpoint, compute="model", layers="model").model
-    assert is_batch_invariant(model, 2048)
-    model.module.base_model.layers[0].register_forward_hook(nudge)
-    assert not is_batch_invariant(model, 2048)
+    engine = load_engine(random_checkpoint, compute="model", layers="model")
+    assert check_batch_invariance(engine.forward, 2048) is None
+    engine.model.module.base_model.layers[0].register_forward_hook(nudge)
+    assert "depend on its batch" in check_batch_invariance(engine.forward, 2048)
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -165,7 +165,8 @@ def test_a_tree_kernel_with_a_small_error_is_not_used(tmp_path, monkeypatch, fau
         query, key, value, out, sinks, spans, table, pools, *others, window = arguments
         if fault == "the cache's address":
             table = torch.where(table == -140, -141, table)
-        window += fault == "the window"
+        if fault == "the window":
+            window += 1
         original(query, key, value, out, sinks, spans, table, pools, *others, window)
         out *= 1.01 if fault == "outputs" else 1
 
@@ -192,14 +193,11 @@ def test_a_tree_kernel_that_stores_wrong_keys_disables_the_cache(random_checkpoi
 def test_compiled_layers_with_a_small_error_are_not_used(
     random_checkpoint, monkeypatch, numerics, factor, layers
 ):
-    hooks = []
+    def activate(self):
+        first = next(iter(self._calls))
+        return first.mlp.register_forward_hook(lambda _, __, output: factor * output)
 
-    def compile_layers(module):
-        mlp = module.base_model.layers[0].mlp
-        hooks.append(mlp.register_forward_hook(lambda _, __, output: factor * output))
-
-    monkeypatch.setattr(execution_plan, "compile_layers", compile_layers)
-    monkeypatch.setattr(execution_plan, "uncompile_layers", lambda _: hooks.pop().remove())
+    monkeypatch.setattr(CompiledLayers, "activate", activate)
     engine = load_engine(random_checkpoint, layers="compiled", numerics=numerics, compute="float32")
     assert engine.info.execution_plan.startswith(f"{layers} layers")
 

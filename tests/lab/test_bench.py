@@ -121,7 +121,8 @@ def test_a_benchmark_prints_its_table_or_a_usage_error(bench, arguments, status,
 @pytest.mark.parametrize("shape", shapes.SHAPES)
 def test_each_published_shape_is_packed(bench, tmp_path, shape):
     output = bench(f"{SHAPE_ARGUMENTS} --shape={shape} --workload=grouped --layers=4")
-    assert "engine / layers: model" in output
+    assert "engine / eager attention" in output
+    assert "Self-checks: " in output
     plans = json.loads((tmp_path / "out").read_text())["candidates"]
     assert all("prefix sharing" in plan for plan in plans.values())
 

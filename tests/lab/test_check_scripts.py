@@ -54,8 +54,8 @@ def test_gpu_check_lists_the_steps_that_exceed_the_time_limit(tmp_path):
 def test_gpu_check_detects_rewards_that_depend_on_the_batch(monkeypatch):
     engine = load_engine("tiny", device="cpu", head_dtype="float32")
     assert measurements.check_invariance(engine)
-    head = engine.model.apply_head
-    monkeypatch.setattr(engine.model, "apply_head", lambda rows: head(rows) + 1e-3 * len(rows))
+    head = engine.forward.apply_head
+    monkeypatch.setattr(engine.forward, "apply_head", lambda rows: head(rows) + 1e-3 * len(rows))
     assert not measurements.check_invariance(engine)
 
 

@@ -71,14 +71,14 @@ def test_a_replica_without_memory_costs_no_reward_and_stays(service, random_chec
 
     replicas = find_replicas(APP)
     victim = replicas[min(replicas)]
-    assert damage_replica(victim, setattr, "compute_rewards", run_out)
+    assert damage_replica(victim, lambda each: setattr(each.forward, "compute_rewards", run_out))
 
     assert_right_rewards(service, random_checkpoint, range(40, 80))
 
     now = snapshot(APP, TEST_TIMEOUT_S)
     assert now.totals.retries
     assert not now.faulty_replicas
-    assert damage_replica(victim, delattr, "compute_rewards")
+    assert damage_replica(victim, lambda each: delattr(each.forward, "compute_rewards"))
 
 
 def test_a_damaged_host_copy_replaces_all_its_replicas(service, random_checkpoint, http_port):

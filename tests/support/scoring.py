@@ -21,6 +21,11 @@ def load_engine(model, **options):
     return Engine.load(EngineConfig(model=str(model), **options))
 
 
+def change_plan(engine, **changes):
+    """Make `engine` run another plan, without any self-check."""
+    engine.forward = engine.forward.vary(**changes)
+
+
 def rewards(engine, encodings):
     results = engine.score(encodings)
     assert all(isinstance(result, Score) for result in results), results
@@ -35,13 +40,13 @@ def alone(engine, encodings):
 def forwards(engine):
     """Record the batches that `engine` computes within the block."""
     seen = []
-    original = engine.compute_rewards
+    original = engine.forward.compute_rewards
 
-    def watched(batch, forward=None):
+    def watched(batch, cache=None):
         seen.append(batch)
-        return original(batch, forward)
+        return original(batch, cache)
 
-    with patch.object(engine, "compute_rewards", watched):
+    with patch.object(engine.forward, "compute_rewards", watched):
         yield seen
 
 

@@ -6,7 +6,7 @@ through the log-sum-exp.
 """
 
 import torch
-from support.scoring import load_engine
+from support.scoring import change_plan, load_engine
 
 GPU_ROWS = tuple(range(256, 2049, 256))
 
@@ -16,7 +16,7 @@ def engine_as_on_gpu(checkpoint, numerics, attention="varlen", **settings):
     settings = {"layers": "model", **settings, "attention": attention}
     settings |= {"compute": "model", "device": "cpu"}
     engine = load_engine(checkpoint, numerics=numerics, head_dtype="float32", **settings)
-    engine.model.row_sizes = GPU_ROWS if numerics == "invariant" else ()
+    change_plan(engine, row_sizes=GPU_ROWS if numerics == "invariant" else ())
     return engine
 
 

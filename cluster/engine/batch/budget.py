@@ -9,6 +9,9 @@ from cluster.config import EngineConfig
 CPU_FORWARD_TOKENS = 2048
 """The upper limit on `token_budget`, the tokens per forward pass, on a CPU. A larger pass was 20%
 slower, because its activations do not fit the CPU's cache."""
+FORWARDS_PER_STEP = 4
+"""`OfflineScorer` reports progress after about this many times `token_budget` tokens. The same
+number of tokens limits each batch of an encoder model such as BERT."""
 
 
 def resolve_forward_tokens(config: EngineConfig, device: torch.device) -> int:

@@ -22,25 +22,19 @@ from cluster.checkpoint.heads.heads import HeadPositions, HeadReader, HeadResult
 from cluster.config import EngineConfig
 from cluster.data.results import valid_items, with_errors
 from cluster.encoding.encoder import ChatEncoder
-from cluster.engine.batch.budget import resolve_forward_tokens
 from cluster.engine.batch.packing import NO_SHARING, Batch, group_by_token_budget, pack
 from cluster.engine.device.memory_errors import make_memory_error
 from cluster.engine.device.memory_limit import MemoryLimit
 from cluster.engine.device.out_of_memory import run_if_it_fits
 from cluster.engine.device.transfers import Download
-from cluster.engine.forward.classifier import EncoderClassifier
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.interface import Forward
 from cluster.engine.forward.pipeline import Pipeline, Results, RunningBatch
-from cluster.engine.forward.prefix_cache import CachedForward, PrefixCache
+from cluster.engine.forward.prefix_cache import PrefixCache
 from cluster.engine.forward.tower import BadImages, Tower
 from cluster.errors import NotFinite, RewardError
 from cluster.types import SCORING_VERSION, Encoding, ModelInfo, Score, Step
 
 log = logging.getLogger(__name__)
-
-FORWARDS_PER_STEP = 4
-"""`OfflineScorer` reports progress after about this many times `token_budget` tokens. The same
-number of tokens limits each batch of an encoder model such as BERT."""
 
 
 @dataclass(slots=True)
@@ -48,19 +42,18 @@ class BatchScorer:
     """Scores with an engine's current state, so the engine creates one for each use.
 
     Attributes:
-        compute_rewards: The forward pass of a model with an ordinary head.
-        longest_scored: The most tokens of any conversation that has fitted into memory.
+        info: The model's description, from which each score takes its revision.
         tower: The vision tower, with `engine.images`.
+        longest_scored: The most tokens of any conversation that has fitted into memory.
     """
 
-    model: PackedRewardModel
+    forward: Forward
     encoder: ChatEncoder
     config: EngineConfig
     info: ModelInfo
     prefix_cache: PrefixCache
     pipeline: Pipeline
     head_reader: HeadReader | None
-    compute_rewards: Callable[[Batch, CachedForward | None], Tensor]
     longest_scored: int
     tower: Tower | None = None
 
@@ -90,12 +83,10 @@ class BatchScorer:
     @torch.inference_mode()
     def _run_raw_batch(self, encodings: Sequence[Encoding]) -> list[list[float]]:
         batch = self.pack_batch(encodings)
-        if isinstance(self.model, EncoderClassifier):
-            return [logits_K.tolist() for logits_K in self.model.compute_logits(batch)]
         if self.head_reader is None:
-            return [[reward] for reward in self.compute_rewards(batch, None).tolist()]
+            return [logits_K.tolist() for logits_K in self.forward.compute_logits(batch)]
         places = self._find_places(encodings)
-        download = Download(*self.model.compute_head_outputs(batch, places))
+        download = Download(*self.forward.compute_head_outputs(batch, places))
         return [
             outputs_RK.flatten().tolist() + gate_GK.flatten().tolist()
             for outputs_RK, gate_GK in _split_head_outputs(download, places)
@@ -121,20 +112,10 @@ class BatchScorer:
         Launch each batch before requesting the next, so that later batches can reuse the prefixes
         that earlier ones added to the prefix cache.
         """
-        model = self.model
-        # With a budget of 0, each conversation gets its own forward pass.
-        budget = (
-            0
-            if model.forward_path == "alone"
-            else resolve_forward_tokens(self.config, model.device)
-        )
-        if model.numerics == "invariant" and model.row_sizes:
-            budget = min(budget, model.row_sizes[-1])
-        if isinstance(model, EncoderClassifier):  # It groups the sequences by length itself.
-            budget = FORWARDS_PER_STEP * self.config.token_budget
+        budget = self.forward.count_batch_tokens(self.config)
         return group_by_token_budget(
             encodings,
-            model.numerics,
+            self.config.numerics,
             budget,
             self._min_shared_tokens,
             self._count_cached_tokens,
@@ -144,11 +125,11 @@ class BatchScorer:
     def pack_batch(self, encodings: Sequence[Encoding]) -> Batch:
         """Pack `encodings` into one batch. Prefixes in the prefix cache will not be recomputed."""
         cached = [self._count_cached_tokens(encoding) for encoding in encodings]
-        return pack(encodings, self.model.numerics, self._min_shared_tokens, cached)
+        return pack(encodings, self.config.numerics, self._min_shared_tokens, cached)
 
     @property
     def _min_shared_tokens(self) -> int:
-        return self.config.min_shared_tokens if self.model.shares_prefixes else NO_SHARING
+        return self.config.min_shared_tokens if self.forward.shares_prefixes else NO_SHARING
 
     def _count_cached_tokens(self, encoding: Encoding) -> int:
         """Return how many leading tokens of `encoding` can come from the prefix cache.
@@ -193,7 +174,7 @@ class BatchScorer:
             is_ordinary = self.pack_batch(encodings).n_unique_tokens <= self.config.token_budget
             self.prefix_cache.clear()
             torch.cuda.empty_cache()
-            MemoryLimit(self.config, self.model.device).hold()
+            MemoryLimit(self.config, self.forward.model.device).hold()
             if running := run_if_it_fits(self._launch, encodings, False):
                 if is_ordinary:  # The next batch would not fit either.
                     self._shrink_cache()
@@ -201,7 +182,7 @@ class BatchScorer:
         if len(encodings) == 1:
             error = make_memory_error(encodings[0].n_tokens, self.longest_scored)
             # Under a limit, the longest chat has fit at load.
-            is_limited = MemoryLimit(self.config, self.model.device).n_bytes
+            is_limited = MemoryLimit(self.config, self.forward.model.device).n_bytes
             return lambda: [error.blame_sample(False) if is_limited else error]
         middle = len(encodings) // 2
         halves = [
@@ -222,16 +203,17 @@ class BatchScorer:
         batch = self.pack_batch(encodings)
         launched_at = time.perf_counter()
         batch = self._attach_images(batch, encodings)
-        with self.prefix_cache.use(batch, encodings, store) as forward:
+        with self.prefix_cache.use(batch, encodings, store) as cache:
             if self.head_reader is None:
-                download = Download(self.compute_rewards(batch, forward))
+                with torch.inference_mode():
+                    download = Download(self.forward.compute_rewards(batch, cache))
                 read = partial(_read_rewards, download)
             else:
                 places = self._find_places(encodings)
                 with torch.inference_mode():
-                    download = Download(*self.model.compute_head_outputs(batch, places, forward))
+                    download = Download(*self.forward.compute_head_outputs(batch, places, cache))
                 read = partial(self._read_custom_head, download, places)
-        return RunningBatch(forward.serial, download, read, launched_at)
+        return RunningBatch(cache.serial, download, read, launched_at)
 
     def _finish(self, running: RunningBatch, encodings: list[Encoding], store: bool) -> Results:
         """Return a batch's results. A conversation whose result is not finite runs again alone."""
@@ -259,7 +241,7 @@ class BatchScorer:
     def _attach_images(self, batch: Batch, encodings: Sequence[Encoding]) -> Batch:
         if self.tower is None or not any(encoding.images for encoding in encodings):
             return batch
-        if self.model.numerics == "reference":
+        if self.forward.path == "own":
             return self.tower.attach_pixels(batch, encodings)
         return self.tower.attach_features(batch, encodings)
 
@@ -270,11 +252,12 @@ class BatchScorer:
     def _read_custom_head(
         self, download: Download, places: list[HeadPositions]
     ) -> list[HeadResult]:
-        head = self.model.custom_head
+        head = self.forward.model.custom_head
         assert head is not None
         return [
             head.compute_result(
-                outputs_RK.to(self.model.head_dtype).double().numpy(), gate_GK.double().numpy()
+                outputs_RK.to(self.forward.model.head_dtype).double().numpy(),
+                gate_GK.double().numpy(),
             )
             for outputs_RK, gate_GK in _split_head_outputs(download, places)
         ]

@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import Any
 
 import numpy as np
 import torch
@@ -23,15 +22,16 @@ from cluster.checkpoint.labels import list_label_names, select_label
 from cluster.checkpoint.model_files import read_config_json
 from cluster.config import EngineConfig
 from cluster.encoding.encoder import PairEncoder
+from cluster.engine.batch.budget import FORWARDS_PER_STEP
 from cluster.engine.batch.packing import Batch
-from cluster.engine.device.selection import compute_dtype, resolve_device
 from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
-from cluster.engine.forward.model import PackedRewardModel, unpack_sequences
+from cluster.engine.forward.interface import Forward
 from cluster.engine.forward.packed_bert import PACKED_TYPES, PackedBert
 from cluster.engine.forward.prefix_cache import CachedForward
 from cluster.engine.invariance import list_linear_layers, transpose_weights
+from cluster.engine.kernels.attention.chains import unpack_sequences
 from cluster.engine.weights.layer_list import locate_layers
-from cluster.engine.weights.loading import load_module
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.progress import heartbeat
 from cluster.types import ForwardPath, TokenIds
 
@@ -57,18 +57,17 @@ class RowwiseLinear(nn.Linear):
         return torch.cat([forward(row.clone()) for row in torch.split(input, 1)])
 
 
-class EncoderClassifier(PackedRewardModel):
-    """A reward model that is a bidirectional encoder, such as BERT, with a classification head.
+class EncoderForward(Forward):
+    """Runs a bidirectional encoder, such as BERT, with its classification head.
 
-    Every token attends to the response, so prefix sharing and the prefix cache do not apply.
+    Every token attends to the response, so prefix sharing and the prefix cache do not apply. The
+    constructor changes the model's layout and its last layer, so a model has only one such pass.
     """
 
-    def __init__(self, config: EngineConfig, encoder: PairEncoder) -> None:
-        device = resolve_device(config.device)
-        module = load_module(config, getattr(torch, config.dtype), device)
-        if compute_dtype(config, device) is torch.float32:
-            module.float()
-        super().__init__(module.eval().requires_grad_(False), "reference")
+    def __init__(self, model: LoadedModel, config: EngineConfig, encoder: PairEncoder) -> None:
+        device = model.device
+        module = model.module
+        self.model = model
         self._config = config
         self._encoder = encoder
         self._label_index = select_label(config, list_label_names(read_config_json(config)))
@@ -97,10 +96,10 @@ class EncoderClassifier(PackedRewardModel):
         The architecture must be supported, and logits on random inputs must be close to those of
         Transformers. With `numerics: invariant`, they must also be equal alone and in a batch.
         """
-        if self.module.config.model_type not in PACKED_TYPES:
+        if self.model.module.config.model_type not in PACKED_TYPES:
             return None
         invariant = self._config.numerics == "invariant"
-        packed = PackedBert(self.module, invariant)
+        packed = PackedBert(self.model.module, invariant)
         rng = np.random.default_rng(0)
         lengths = [min(length, self._encoder.max_tokens) for length in (5, 23, 70)]
         rows = [rng.integers(0, self._encoder.vocab_size, n, np.int32) for n in lengths]
@@ -108,7 +107,7 @@ class EncoderClassifier(PackedRewardModel):
         batched = torch.stack(list(packed.compute_logits(inputs)))
         unbatched = torch.stack([next(packed.compute_logits([sequence])) for sequence in inputs])
         expected = torch.cat([self._compute_padded_logits([ids], len(ids)) for ids in rows])
-        bound = MAX_RELATIVE_ERROR[self.dtype]
+        bound = MAX_RELATIVE_ERROR[self.model.dtype]
         if torch.allclose(batched, expected, bound, bound) and (
             not invariant or batched.equal(unbatched)
         ):
@@ -124,8 +123,8 @@ class EncoderClassifier(PackedRewardModel):
 
         The classification head uses only that token's hidden state, so the others are not needed.
         """
-        config = self.module.config
-        layers = locate_layers(self.module)
+        config = self.model.module.config
+        layers = locate_layers(self.model.module)
         reads_first_token = getattr(config, "classifier_pooling", "cls") == "cls"
         if layers is None or config.model_type == "albert" or not reads_first_token:
             return  # ALBERT runs the same layer at every depth.
@@ -134,28 +133,30 @@ class EncoderClassifier(PackedRewardModel):
 
     def _make_head_rowwise(self) -> None:
         """Replace the linear layers of the pooler and the classifier with `RowwiseLinear`."""
-        for path, layer in self.module.named_modules():
-            in_head = "pooler" in path or not path.startswith(f"{self.module.base_model_prefix}.")
+        for path, layer in self.model.module.named_modules():
+            in_head = "pooler" in path or not path.startswith(
+                f"{self.model.module.base_model_prefix}."
+            )
             if in_head and type(layer) is nn.Linear:
                 layer.__class__ = RowwiseLinear
 
     @property
-    def forward_path(self) -> ForwardPath:
+    def path(self) -> ForwardPath:
         if self._is_unbatched:
             return "own"
         return "padded" if self.packed is None else "packed"
 
-    def _check_head(self, module: Any) -> None:
-        """Skip the base class's check of the reward head.
+    def describe(self) -> str:
+        return ""
 
-        An encoder model applies its classification head in its own forward pass, so any head works.
-        """
+    def count_batch_tokens(self, config: EngineConfig) -> int:
+        return FORWARDS_PER_STEP * config.token_budget  # It groups the sequences by length itself.
 
-    def forward(self, batch: Batch, cache: CachedForward | None = None) -> Tensor:
+    def compute_rewards(self, batch: Batch, cache: CachedForward | None = None) -> Tensor:
         return torch.stack(list(map(self._select_reward, self.compute_logits(batch))))
 
+    @torch.inference_mode()
     def compute_logits(self, batch: Batch) -> list[Tensor]:
-        """Return each sequence's float32 logits for all labels."""
         inputs = list(unpack_sequences(batch))
         if self.packed is not None:
             logits = self.packed.compute_logits(
@@ -200,7 +201,7 @@ class EncoderClassifier(PackedRewardModel):
 
         ids = np.random.default_rng(0).integers(0, self._encoder.vocab_size, length - 1, np.int32)
         with ExitStack() as hooks:
-            for layer in self.module.modules():
+            for layer in self.model.module.modules():
                 if isinstance(layer, nn.Linear):
                     hooks.enter_context(layer.register_forward_hook(compare))
             self._compute_padded_logits([ids] * size, length)
@@ -209,10 +210,10 @@ class EncoderClassifier(PackedRewardModel):
     def _compute_padded_logits(self, rows: Sequence[TokenIds], length: int) -> Tensor:
         """Pad `rows` to `length`, and return the logits of Transformers' forward pass."""
         mask_BL = np.arange(length) < np.array([[len(ids)] for ids in rows])
-        ids_BL = np.full(mask_BL.shape, self.module.config.pad_token_id or 0)
+        ids_BL = np.full(mask_BL.shape, self.model.module.config.pad_token_id or 0)
         ids_BL[mask_BL] = np.concatenate(rows)
-        mask = torch.tensor(mask_BL, dtype=torch.long, device=self.device)
-        logits_BK: Tensor = self.module(
+        mask = torch.tensor(mask_BL, dtype=torch.long, device=self.model.device)
+        logits_BK: Tensor = self.model.module(
             **self._build_model_inputs(ids_BL), attention_mask=mask
         ).logits
         heartbeat.beat()
@@ -220,8 +221,11 @@ class EncoderClassifier(PackedRewardModel):
 
     def _build_model_inputs(self, ids_BL: TokenIds) -> dict[str, Tensor]:
         """Return the model's `input_ids`, and its `token_type_ids` if it uses them."""
-        ids = torch.tensor(ids_BL, dtype=torch.long, device=self.device)
-        if self._encoder.separator_id is None or self.module.config.model_type == "distilbert":
+        ids = torch.tensor(ids_BL, dtype=torch.long, device=self.model.device)
+        if (
+            self._encoder.separator_id is None
+            or self.model.module.config.model_type == "distilbert"
+        ):
             return {"input_ids": ids}
         separators = ids == self._encoder.separator_id
         return {"input_ids": ids, "token_type_ids": (separators.cumsum(1) > separators).long()}

@@ -16,7 +16,6 @@ Shape legend: T tokens, N pooled tokens, D hidden size.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -29,7 +28,7 @@ from cluster.engine.kernels import Kernels, list_supported_kernels, load_kernels
 from cluster.engine.kernels.attention import AttentionFn, LayerAttention
 from cluster.engine.weights import lora
 from cluster.engine.weights.fp8 import find_fp8_layers
-from cluster.engine.weights.merged_linear import Matmul, can_merge, is_merged, merge
+from cluster.engine.weights.merged_linear import Matmul, NativeLinear, can_merge, is_merged, merge
 
 FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3", "Qwen2VLText", "Qwen2_5_VLText")
 
@@ -37,12 +36,19 @@ FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3", "Qwen2VLText", "Qwen2_5_VLText
 class LlamaLayers:
     """The fused decoder of a Llama-like model, from the embedding to the final norm.
 
-    Attributes:
-        kernels: The name of the kernels in use.
+    The module's weights become views of the merged matrices. Its Transformers forward and in-place
+    weight updates keep working, and later instances reuse the merged matrices.
+
+    Args:
+        module: A Transformers model with a head.
+        kernels: One of `list_kernel_choices(module)`.
+
+    Raises:
+        RuntimeError: The kernels cannot be built.
     """
 
-    def __init__(self, body: Any, kernels: str) -> None:
-        self.kernels = kernels
+    def __init__(self, module: Any, kernels: str) -> None:
+        body = _get_decoder(module)
         self._body = body
         self._ops = load_kernels(kernels, body.norm.weight.device, body.norm.weight.dtype)
         self._layers = [_Layer(layer, self._ops) for layer in body.layers]
@@ -55,6 +61,10 @@ class LlamaLayers:
             for linear in (layer.qkv, layer.output, layer.gate_up, layer.down)
             for matmul in (linear.matmuls if isinstance(linear, lora.LoraLinear) else [linear])
         ]
+
+    @property
+    def has_native_matmuls(self) -> bool:
+        return all(isinstance(layer, NativeLinear) for layer in self.list_matmuls())
 
     @torch.inference_mode()
     def compute_pooled(
@@ -177,27 +187,10 @@ def list_kernel_choices(module: Any) -> list[str]:
     return list_supported_kernels(weight.device, weight.dtype, widths)
 
 
-def build_fused_layers(module: Any, kernels: str | None = None) -> LlamaLayers | None:
-    """Build the fused layers for `module`, or return None if they do not support the model.
-
-    The module's weights become views of the merged matrices. Its Transformers forward and in-place
-    weight updates keep working, and a later call reuses the merged matrices.
-
-    Args:
-        module: A Transformers model with a head.
-        kernels: One of `list_kernel_choices(module)`. The default is the fastest that can be built.
-
-    Raises:
-        RuntimeError: The requested kernels cannot be built.
-    """
-    choices = list_kernel_choices(module)
-    if not choices:
-        return None
-    if kernels is None:
-        for name in choices[:-1]:
-            with suppress(RuntimeError):
-                return LlamaLayers(_get_decoder(module), name)
-    return LlamaLayers(_get_decoder(module), kernels or choices[-1])
+def merge_weights(module: Any) -> None:
+    """Lay out the weights of `module` as the fused layers need them, if those support it."""
+    if list_kernel_choices(module):
+        LlamaLayers(module, "torch")
 
 
 def _get_decoder(module: Any) -> Any:

@@ -10,19 +10,19 @@ from torch import Tensor
 
 from cluster.checkpoint.heads.heads import LANGUAGE_HEADS
 from cluster.config import EngineConfig
-from cluster.engine.forward.model import PackedRewardModel
 from cluster.engine.weights.head_layers import TokenRows
 from cluster.engine.weights.head_loading import read_head_tensors
+from cluster.engine.weights.loaded_model import LoadedModel
 
 ROWS_PER_CHUNK = 8192
 
 
-def get_token_rows(model: PackedRewardModel) -> TokenRows | None:
+def get_token_rows(model: LoadedModel) -> TokenRows | None:
     """Return where the head's weights come from, if they are rows of the LM head."""
     return model.custom_head.token_rows if model.custom_head else None
 
 
-def update_token_rows(model: PackedRewardModel, name: str, tensor: Tensor) -> None:
+def update_token_rows(model: LoadedModel, name: str, tensor: Tensor) -> None:
     """Follow an update of the tensor `name`, which the model's own weights already have."""
     if not (rows := get_token_rows(model)) or not model.custom_head:
         return
@@ -34,14 +34,14 @@ def update_token_rows(model: PackedRewardModel, name: str, tensor: Tensor) -> No
         getattr(layer, name.rpartition(".")[2]).copy_(tensor[ids].to(rows.dtype))
 
 
-def get_embedding(model: PackedRewardModel) -> Tensor:
+def get_embedding(model: LoadedModel) -> Tensor:
     """Return the weights of the input embedding."""
     weight: Tensor = model.module.get_input_embeddings().weight
     return weight
 
 
 def compute_label_mass(
-    model: PackedRewardModel, config: EngineConfig, score: Callable[[], Any], tokens: Sequence[str]
+    model: LoadedModel, config: EngineConfig, score: Callable[[], Any], tokens: Sequence[str]
 ) -> tuple[float, int, float] | None:
     """Return the total probability of `tokens`, and the likeliest token's id and probability.
 

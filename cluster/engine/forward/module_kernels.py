@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -20,12 +19,14 @@ import torch
 from torch import Tensor, nn
 
 from cluster.checkpoint.formats import get_text_model
-from cluster.engine.batch.padding import replace_forwards
-from cluster.engine.kernels import ModuleOps, cpu, gpu
+from cluster.engine.kernels import ModuleOps, cpu, gpu, load_module_ops
 from cluster.engine.weights.fp8 import find_fp8_layers
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.engine.weights.lora import run_projection
 
-Forward = Callable[[Tensor], Tensor]
+ModuleFn = Callable[[Tensor], Tensor]
+Kind = tuple[str, int | None]
+"""The class and the width of a module."""
 
 NORM_OFFSETS = {
     "Gemma2RMSNorm": 1.0,
@@ -52,18 +53,20 @@ IS_GELU = {"gelu_pytorch_tanh": True, "silu": False}
 
 @dataclass(frozen=True, slots=True)
 class ModuleKernels:
-    """The kernels called `name`, and the `forward` that each supported module gets from them."""
+    """The kernels called `name`, for the `kinds` of modules that have passed their self-check."""
 
     name: str
-    forwards: dict[nn.Module, Forward]
+    kinds: frozenset[Kind]
 
     def __str__(self) -> str:
-        kinds = {"norms" if is_norm(part) else "MLPs" for part in self.forwards}
-        return f"{self.name} {' and '.join(sorted(kinds, reverse=True))}"
+        parts = {"norms" if name in NORM_OFFSETS else "MLPs" for name, _ in self.kinds}
+        return f"{self.name} {' and '.join(sorted(parts, reverse=True))}"
 
-    def activate(self) -> AbstractContextManager[None]:
-        """Within the `with` block, run the modules in these kernels."""
-        return replace_forwards(self.forwards)
+    def build_forwards(self, model: LoadedModel) -> dict[nn.Module, ModuleFn]:
+        """Return the `forward` that each module of these kinds gets from the kernels."""
+        _, ops = load_module_ops(model.device, model.dtype)
+        parts = list_supported_modules(model.module, model.device, model.dtype)
+        return {part: build_forward(part, ops) for part in parts if _get_kind(part) in self.kinds}
 
 
 def list_supported_modules(module: Any, device: torch.device, dtype: torch.dtype) -> list[Any]:
@@ -78,23 +81,23 @@ def list_supported_modules(module: Any, device: torch.device, dtype: torch.dtype
     return [part for part in known if cpu.supports(dtype, _list_known_widths(part))]
 
 
-def group_by_kind(parts: list[Any]) -> list[tuple[str, list[Any], list[int]]]:
-    """Group modules by class and width, and return each group's class, modules and row widths.
+def group_by_kind(parts: list[Any]) -> list[tuple[Kind, Any, list[int]]]:
+    """Return each kind among `parts`, with its first module and the widths of its rows.
 
     A norm without a weight does not know its width, which is that of some other norm.
     """
     groups = defaultdict(list)
     for part in parts:
-        groups[type(part).__name__, _get_width(part)].append(part)
+        groups[_get_kind(part)].append(part)
     norm_widths = [width for name, width in groups if width and name in NORM_OFFSETS]
     return [
-        (name, members, [width] if width else norm_widths)
+        ((name, width), members[0], [width] if width else norm_widths)
         for (name, width), members in groups.items()
         if width or norm_widths
     ]
 
 
-def build_forward(part: Any, ops: ModuleOps) -> Forward:
+def build_forward(part: Any, ops: ModuleOps) -> ModuleFn:
     """Return a `forward` that runs the supported module `part` in `ops`."""
     if is_norm(part):
         return partial(_run_norm, ops, part, NORM_OFFSETS[type(part).__name__])
@@ -103,6 +106,10 @@ def build_forward(part: Any, ops: ModuleOps) -> Forward:
 
 def is_norm(part: nn.Module) -> bool:
     return type(part).__name__ in NORM_OFFSETS
+
+
+def _get_kind(part: Any) -> Kind:
+    return type(part).__name__, _get_width(part)
 
 
 def _get_width(part: Any) -> int | None:

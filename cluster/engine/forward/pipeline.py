@@ -75,7 +75,8 @@ class Pipeline:
 
     def void_after(self, serial: int) -> None:
         for batch, _ in self._running:
-            batch.is_void |= batch.serial > serial
+            if batch.serial > serial:
+                batch.is_void = True
 
     def measure_s(self, batch: RunningBatch) -> float:
         """Return the seconds of a batch that has just ended, without its wait for earlier ones."""

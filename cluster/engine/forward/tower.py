@@ -21,12 +21,14 @@ from torch import Tensor, nn
 
 from cluster.checkpoint.formats import TOWERS
 from cluster.data.results import catch_invalid
+from cluster.encoding.encoder import ChatEncoder
 from cluster.encoding.images.files import decode
 from cluster.encoding.images.processor import ImageProcessor
 from cluster.engine.batch.packing import Batch, IntArray
 from cluster.engine.device.transfers import upload
 from cluster.engine.forward.image_batch import ChatImages, PackedImages
 from cluster.engine.kernels.transformers_attention import disable_cudnn_attention
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.errors import InvalidInput
 from cluster.progress import heartbeat
 from cluster.types import Encoding, ImageFile
@@ -171,3 +173,9 @@ def _compute_positions(encoding: Encoding) -> IntArray:
         positions_3L[:, places] = first + np.indices((1, *image.grid)).reshape(3, -1)
         positions_3L[:, places[-1] + 1 :] -= image.n_tokens - max(image.grid)
     return positions_3L
+
+
+def find_tower(model: LoadedModel, encoder: ChatEncoder) -> Tower | None:
+    """Return the vision tower of `model`, if `encoder` takes images."""
+    images = encoder.images
+    return None if images is None else Tower(model.module.base_model, images.processor)

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor
 
 from cluster.engine.forward.lm_head import get_embedding, get_token_rows, update_token_rows
-from cluster.engine.forward.model import PackedRewardModel
 from cluster.engine.weights.fp8 import find_fp8_layers
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.types import Packed
 
 
-def list_shapes(model: PackedRewardModel, is_headless: bool) -> Mapping[str, tuple[int, ...]]:
+def list_shapes(model: LoadedModel, is_headless: bool) -> Mapping[str, tuple[int, ...]]:
     """Return the shape of each tensor that can be updated, by its `state_dict` name."""
     if model.n_devices > 1:
         return {}
@@ -29,7 +29,7 @@ def list_shapes(model: PackedRewardModel, is_headless: bool) -> Mapping[str, tup
     }
 
 
-def list_lm_head_shapes(models: Sequence[PackedRewardModel]) -> Mapping[str, tuple[int, ...]]:
+def list_lm_head_shapes(models: Sequence[LoadedModel]) -> Mapping[str, tuple[int, ...]]:
     """Return the shapes of the LM head's tensors, if the head of any model reads token logits."""
     found = map(get_token_rows, models)
     return {name: shape for rows in found if rows for name, shape in rows.shapes.items()}
@@ -46,7 +46,7 @@ def unpack_tensor(packed: Packed) -> Tensor:
 class WeightWriter:
     """Writes the tensors of one update. `models` are the base model, followed by its adapters."""
 
-    def __init__(self, models: Sequence[PackedRewardModel], dtype: torch.dtype) -> None:
+    def __init__(self, models: Sequence[LoadedModel], dtype: torch.dtype) -> None:
         base = models[0]
         self._models = models
         self._dtype = dtype

@@ -167,14 +167,11 @@ class RowProbe:
         chosen = next(size for size in sizes if size >= n_rows and self.matches_anchor(size))
         return tuple(size for size in sizes if not n_rows <= size < chosen)
 
-    def find_padding(self, sizes: tuple[int, ...], n_rows: int) -> tuple[tuple[int, ...], int]:
+    def find_padding(self, sizes: tuple[int, ...], n_rows: int) -> int:
         """Find a batch-invariant row count to pad `n_rows` to, testing `sizes` as needed.
 
         If a batch exceeds the largest size, its matmuls run in pieces. Its elementwise kernels
         still run on all rows at once, so the total must also pass `select_vector_aligned`.
-
-        Returns:
-            `sizes` without those that failed the test, and the padded row count.
         """
         for _ in range(2 * len(sizes)):
             sizes = self.confirm(sizes, n_rows)
@@ -184,7 +181,7 @@ class RowProbe:
             ):
                 break
             n_rows = total + 1
-        return sizes, total
+        return total
 
     def _run_anchor(self) -> bool:
         generator = torch.Generator().manual_seed(0)

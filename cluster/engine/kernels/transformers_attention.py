@@ -42,8 +42,11 @@ def disable_cudnn_attention() -> Iterator[None]:
 
 def set_attention(module: Any, name: str) -> None:
     """Select the attention implementation for text. An audio or vision tower may not support it."""
-    has_towers = getattr(module.config, "text_config", None) is not None
-    module.set_attn_implementation({"": name, "text_config": name} if has_towers else name)
+    text_config = getattr(module.config, "text_config", None)
+    configs = [module.config] if text_config is None else [module.config, text_config]
+    if any(config._attn_implementation != name for config in configs):  # Each pass calls this.
+        names = name if text_config is None else {"": name, "text_config": name}
+        module.set_attn_implementation(names)
 
 
 def has_softcap(config: Any) -> bool:

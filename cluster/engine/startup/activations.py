@@ -19,8 +19,8 @@ FRAGMENTATION = 1.25
 """The memory that a forward pass needs to have free, relative to its peak."""
 DEFAULT_GRAPH_ROWS = 2048
 GRAPH_WORK = 280e9
-"""By default, a graph's tokens times a layer's weights are at most this. That takes an H200 about
-0.9 ms, as long as a slow host takes to launch a layer. A larger graph would only add padding."""
+"""By default, a graph's tokens times a layer's weights are at most this. By an estimate, that takes
+an H200 as long as a slow host takes to launch a layer, so a larger graph would only add padding."""
 GRAPH_BASE_BYTES = 96 * 2**20
 """The memory of CUDA graphs beside activations: their inputs, and cuBLAS's workspaces."""
 PER_LAYER_COPIES = 6

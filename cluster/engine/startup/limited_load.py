@@ -15,12 +15,12 @@ from cluster.engine.device.host_memory import release_cuda_cache
 from cluster.engine.device.memory_limit import MemoryLimit
 from cluster.engine.device.out_of_memory import count_failed_allocations
 from cluster.engine.device.selection import resolve_device
-from cluster.engine.forward.model import PackedRewardModel
 from cluster.engine.startup.footprint import (
     is_below_default_limit,
     make_limit_error,
     require_weights_fit,
 )
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.errors import ModelRefused, RewardError
 
 
@@ -39,7 +39,7 @@ def load_within(
     """Load the model, and prove that the limit changes neither its plan nor what it accepts.
 
     The one exception is a hybrid model, which scores one chat at a time if only that fits.
-    The second argument of `load` asks for that.
+    The second argument of `load` says whether it may pack recurrent layers.
     """
     require_weights_fit(config)
     result = _try_within(limit, config, load)
@@ -58,7 +58,7 @@ def load_within(
         result = _try_within(limit, config, load)
         if isinstance(result, str) and _packs_recurrent_layers(config):
             release_cuda_cache()
-            unpacked = _try_within(limit, config, load, lacks_memory_to_scan=True)
+            unpacked = _try_within(limit, config, load, may_scan=False)
             result = result if isinstance(unpacked, str) else unpacked
     if isinstance(result, str):
         raise make_limit_error(config, result)
@@ -69,7 +69,7 @@ def _try_within(
     limit: MemoryLimit,
     config: EngineConfig,
     load: Callable[[EngineConfig, bool], EngineT],
-    lacks_memory_to_scan: bool = False,
+    may_scan: bool = True,
 ) -> EngineT | str:
     """Return the loaded engine, or what does not fit `limit`."""
     limit.enforce()
@@ -77,7 +77,7 @@ def _try_within(
     shortage = "its load-time checks"
     n_failed = count_failed_allocations(device)
     try:
-        engine = load(config, lacks_memory_to_scan)
+        engine = load(config, may_scan)
         is_complete = count_failed_allocations(device) == n_failed
         if is_complete:
             shortage = engine.fill_limit(limit)
@@ -94,32 +94,30 @@ def _try_within(
 def load_adapters_within(
     limit: MemoryLimit,
     config: EngineConfig,
-    model: PackedRewardModel,
-    load: Callable[[EngineConfig, float | None], EngineT],
+    model: LoadedModel,
+    load: Callable[[EngineConfig, float | None, bool], EngineT],
+    may_scan: bool,
 ) -> EngineT:
     """Load the adapters. Those of a hybrid model stay unpacked if a low limit requires it."""
-    may_unpack = model.recurrent_layers and not model.lacks_memory_to_scan
     try:
-        return _fit_adapters(limit, config, model, load)
+        return _fit_adapters(limit, config, model, load, may_scan)
     except ModelRefused:
+        may_unpack = model.recurrent_layers and may_scan
         # A default limit grows for adapters instead.
         if not may_unpack or not is_below_default_limit(replace(config, adapters={})):
             raise
-    model.lacks_memory_to_scan = True
-    try:
-        return _fit_adapters(limit, config, model, load)
-    finally:
-        model.lacks_memory_to_scan = False
+    return _fit_adapters(limit, config, model, load, may_scan=False)
 
 
 def _fit_adapters(
     limit: MemoryLimit,
     config: EngineConfig,
-    model: PackedRewardModel,
-    load: Callable[[EngineConfig, float | None], EngineT],
+    model: LoadedModel,
+    load: Callable[[EngineConfig, float | None, bool], EngineT],
+    may_scan: bool,
 ) -> EngineT:
     n_failed = count_failed_allocations(model.device)
-    engine = load(config, config.max_memory_gib)
+    engine = load(config, config.max_memory_gib, may_scan)
     is_complete = count_failed_allocations(model.device) == n_failed
     if not is_complete:
         raise make_limit_error(config, "its adapters")

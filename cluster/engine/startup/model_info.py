@@ -12,40 +12,46 @@ from cluster.config import EngineConfig
 from cluster.encoding.encoder import ChatEncoder
 from cluster.encoding.score_revisions import compute_score_revision
 from cluster.engine.device.selection import compute_dtype, list_device_fallbacks
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.interface import Forward
+from cluster.engine.forward.llama_layers import LlamaLayers
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.transformers_forward import TransformersForward
 from cluster.engine.kernels.attention import tiled
 from cluster.engine.weights.merged_linear import NativeLinear
 from cluster.types import SCORING_VERSION, ModelInfo
 
 
-def _describe_hardware(model: PackedRewardModel) -> str:
+def _describe_hardware(forward: Forward) -> str:
     """Describe the device, kernels and threads, which together determine a reward's rounding."""
+    model = forward.model
+    plan = forward.plan if isinstance(forward, PackedForward) else None
     if model.device.type == "cuda":
         parts = [torch.cuda.get_device_name(model.device)]
         parts[0] = parts[0] if model.n_devices == 1 else f"{model.n_devices} x {parts[0]}"
-        is_tree = model.attention == "tree" and model.numerics != "reference"
-        parts += ["tree attention"] if is_tree else []
+        parts += ["tree attention"] if plan and plan.attention == "tree" else []
     else:
         parts = [f"{model.device.type} {torch.backends.cpu.get_cpu_capability()}"]
-        if model.numerics != "reference" and tiled.is_available(model.dtype):
+        if plan and tiled.is_available(model.dtype):
             uses_amx = model.dtype is torch.bfloat16 and tiled.has_amx()
             parts.append("tiled attention with AMX" if uses_amx else "tiled attention")
         parts += [f"{model.n_devices} processes"] if model.n_devices > 1 else []
         parts.append(f"{torch.get_num_threads()} threads")
-    parts += [f"{model.fused_layers.kernels} layers"] if model.fused_layers else []
-    parts += [str(model.module_kernels)] if model.module_kernels else []
-    if model.fused_layers and isinstance(model.fused_layers.list_matmuls()[0], NativeLinear):
-        parts.append("native matmul")
+    if isinstance(forward, PackedForward):
+        parts += _describe_layers(forward)
     return ", ".join(parts)
 
 
-def describe_model(
-    model: PackedRewardModel, encoder: ChatEncoder, config: EngineConfig
-) -> ModelInfo:
-    """Describe the weights, hardware and limits of `model`.
+def _describe_layers(forward: PackedForward) -> list[str]:
+    plan = forward.plan
+    if not isinstance(forward.layers, LlamaLayers):
+        return [str(plan.module_kernels)] if plan.module_kernels else []
+    is_native = isinstance(forward.layers.list_matmuls()[0], NativeLinear)
+    return [f"{plan.fused_kernels} layers", *(["native matmul"] if is_native else [])]
 
-    The fields `adapters` and `execution_plan` (the kernels in use) are left empty.
-    """
+
+def describe_model(forward: Forward, encoder: ChatEncoder, config: EngineConfig) -> ModelInfo:
+    """Describe a model's weights, hardware and limits, without its adapters."""
+    model = forward.model
     revision = compute_score_revision(config)
     return ModelInfo(
         model=config.model,
@@ -54,14 +60,15 @@ def describe_model(
         dtype=config.dtype,
         compute_dtype=str(compute_dtype(config, model.device)).removeprefix("torch."),
         device=str(model.device),
-        hardware=_describe_hardware(model),
+        hardware=_describe_hardware(forward),
         numerics=config.numerics,
         vocab_size=encoder.vocab_size,
         max_tokens=encoder.max_tokens,
         n_parameters=model.n_parameters,
         encoder=encoder.fingerprint,
-        forward=model.forward_path,
-        not_packed=model.not_packed,
+        forward=forward.path,
+        not_packed=forward.not_packed if isinstance(forward, TransformersForward) else "",
+        execution_plan=forward.describe(),
         scoring_version=SCORING_VERSION,
         fallbacks=list_device_fallbacks(config.device),
         head_settings=describe_head_settings(config),

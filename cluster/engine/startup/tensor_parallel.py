@@ -41,9 +41,11 @@ from cluster.engine.device.process_locks import held_descriptors
 from cluster.engine.device.selection import compute_dtype, configure_cublas, resolve_device
 from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
 from cluster.engine.device.torch_private import require_private
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.plan import Plan
 from cluster.engine.invariance import transpose_weights
-from cluster.engine.startup.attention_choice import record_rejections, select_for_ranks
+from cluster.engine.startup.attention_choice import name_attention, select_for_ranks
+from cluster.engine.startup.record import Startup
 from cluster.engine.startup.self_checks import (
     MIN_SHARED_TOKENS,
     build_trial_chats,
@@ -55,6 +57,7 @@ from cluster.engine.startup.self_checks import (
 )
 from cluster.engine.weights.fp8 import FP8, require_fp8_matmul
 from cluster.engine.weights.layer_list import locate_layers
+from cluster.engine.weights.loaded_model import LoadedModel, freeze_decoder, require_score_head
 from cluster.engine.weights.loading import load_module
 from cluster.engine.weights.sharding import plan_shards, shard_module
 from cluster.engine.weights.weight_storage import copy_mapped_weights
@@ -86,11 +89,14 @@ class RankSettings:
         return first if first.type == "cpu" else torch.device(first.type, self.rank)
 
 
-def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
+def load_sharded(config: EngineConfig, max_tokens: int) -> tuple[PackedForward, Startup]:
     """Load the model over `tensor_parallel` devices, and check it against the unsharded model.
 
     Args:
         max_tokens: The length of the longest conversation that the model will receive.
+
+    Returns:
+        A pass on all ranks that has only its attention selected, and the record of its checks.
 
     Raises:
         ModelRefused: The model cannot be sharded, or its results then differ.
@@ -108,36 +114,44 @@ def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
         require_fp8_matmul(device, compute_dtype(config, device))
     module = _load_unsharded(config)
     name = type(module).__name__
-    n_parameters = sum(p.numel() for p in module.parameters())
     plan_shards(module, n_ranks, fp8)
-    whole = PackedRewardModel(module, config.numerics)
-    if reason := check_packing(whole, max_tokens):
+    require_score_head(module)
+    unsharded = LoadedModel.of(module)
+    startup = Startup.of(unsharded, max_tokens)
+    plan = _make_plan(config, name_attention("auto", unsharded.device, unsharded.dtype))
+    whole = PackedForward(unsharded, plan)
+    if reason := startup.check(check_packing, whole, max_tokens):
         raise ModelRefused(
             f"{name} does not support tensor parallelism, because it cannot score several "
             f"conversations packed into one forward pass: {reason}. Set tensor_parallel to 1"
         )
     batch = pack(build_trial_chats(module.config, max_tokens), config.numerics, MIN_SHARED_TOKENS)
     n_first = count_trial_layers(module)
-    bound = MAX_RELATIVE_ERROR[FP8 if fp8 else whole.dtype]
+    bound = MAX_RELATIVE_ERROR[FP8 if fp8 else unsharded.dtype]
     with torch.inference_mode(), limit_layers(module, n_first):
         expected_ND = whole.compute_pooled(batch).float()
         calls = trace_attention(whole, max_tokens) if device.type == "cuda" else []
-    attention, rejected = select_for_ranks(
-        config.attention, calls, device, compute_dtype(config, device)
-    )
+    dtype = compute_dtype(config, device)
+    attention = select_for_ranks(config.attention, calls, device, dtype, startup)
     workers = RankWorkers(replace(config, attention=attention))
-    model = workers.load_shards(module)
-    record_rejections(model, rejected)
+    shard = workers.load_shards(module)
+    model = replace(
+        shard, n_parameters=unsharded.n_parameters, n_devices=n_ranks, other_ranks=workers
+    )
+    forward = PackedForward(model, _make_plan(config, attention))
     with torch.inference_mode(), limit_layers(module, n_first):
-        deviation = measure_relative_error(model.compute_pooled(batch).cpu(), expected_ND)
+        deviation = measure_relative_error(forward.compute_pooled(batch).cpu(), expected_ND)
     if deviation > bound:
         raise ModelRefused(
             f"{name} does not support tensor parallelism: sharding changes its hidden states by "
             f"{deviation:.2g} of their norm. Set tensor_parallel to 1"
         )
-    model.n_devices = n_ranks
-    model.n_parameters = n_parameters
-    return model
+    return forward, startup
+
+
+def _make_plan(config: EngineConfig, attention: str) -> Plan:
+    assert config.numerics != "reference"
+    return Plan(attention, config.numerics)
 
 
 class RankWorkers:
@@ -153,13 +167,16 @@ class RankWorkers:
         started = [_start_worker(settings) for settings in self._settings[1:]]
         self._connections = [connection for connection, _ in started]
         self._processes = [process for _, process in started]
-        self._failures: list[str] = []
-        self.stop = weakref.finalize(
+        self.failures: list[str] = []
+        self._stop = weakref.finalize(
             self, _stop_workers, self._connections, self._processes, self._folder
         )
 
-    def load_shards(self, module: Any) -> PackedRewardModel:
-        """Load every rank's shard, and return rank 0's. Its forward passes run on all ranks.
+    def stop(self) -> None:
+        self._stop()
+
+    def load_shards(self, module: Any) -> LoadedModel:
+        """Load every rank's shard, and return rank 0's.
 
         Raises:
             ModelRefused: A shard cannot be loaded.
@@ -178,11 +195,8 @@ class RankWorkers:
         self._wait_for_workers()
         for rank, process in enumerate(self._processes, 1):
             Thread(
-                target=_watch_worker, args=(rank, process, group, self._failures), daemon=True
+                target=_watch_worker, args=(rank, process, group, self.failures), daemon=True
             ).start()
-        model.run_on_all_ranks = self.run_on_workers
-        model.stop_other_ranks = self.stop
-        model.rank_failures = self._failures
         return model
 
     def _wait_for_workers(self) -> None:
@@ -200,7 +214,7 @@ class RankWorkers:
                 raise error
 
     @contextlib.contextmanager
-    def run_on_workers(self, batch: Batch) -> Iterator[None]:
+    def run(self, batch: Batch) -> Iterator[None]:
         """Run `batch` on the workers while rank 0 runs it within the block.
 
         Raises:
@@ -214,17 +228,17 @@ class RankWorkers:
             # Wait for the collectives, so that a lost rank is noticed before the rewards are read.
             if device.type == "cuda":
                 torch.cuda.synchronize(device)
-            if self._failures:
-                raise BrokenPipeError(self._failures[0])
+            if self.failures:
+                raise BrokenPipeError(self.failures[0])
         except BaseException as error:
             # Record the cause first, because stopping the workers appends their exit statuses.
-            self._failures.append(f"{type(error).__name__}: {error}")
+            self.failures.append(f"{type(error).__name__}: {error}")
             self.stop()
             if not isinstance(error, Exception):
                 raise
             raise DeviceLost(
                 f"one of the {len(self._settings)} tensor-parallel ranks failed "
-                f"({self._failures[0]}), so the model must be reloaded; if memory ran out, lower "
+                f"({self.failures[0]}), so the model must be reloaded; if memory ran out, lower "
                 "max_tokens or token_budget"
             ) from error
 
@@ -276,7 +290,7 @@ def _load_unsharded(config: EngineConfig) -> Any:
     return module.eval().requires_grad_(False)
 
 
-def _join_group(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardModel]:
+def _join_group(settings: RankSettings, module: Any) -> tuple[Any, LoadedModel]:
     """Join the process group, and return the group and this rank's shard of `module`."""
     device = settings.device
     n_ranks = settings.config.tensor_parallel
@@ -294,7 +308,7 @@ def _join_group(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardM
         options._devices = [distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
         group = distributed.ProcessGroupGloo(store, settings.rank, n_ranks, options)
     shard_module(module, settings.rank, group, device, bool(settings.config.quantization))
-    return group, PackedRewardModel.from_loaded_module(module, settings.config)
+    return group, freeze_decoder(module, settings.config)
 
 
 def main(connection: Connection) -> None:
@@ -318,12 +332,13 @@ def main(connection: Connection) -> None:
     if settings.device.type == "cpu":
         transpose_weights(module.base_model)
         copy_mapped_weights(module)
+    forward = PackedForward(model, _make_plan(settings.config, settings.config.attention))
     connection.send(None)
     while True:
         limit.hold()
         batch, n_layers = batches.get()
         with torch.inference_mode(), limit_layers(module, n_layers):
-            model.compute_pooled(batch)
+            forward.compute_pooled(batch)
 
 
 def _receive(connection: Connection, batches: SimpleQueue[tuple[Batch, int]]) -> None:

@@ -9,11 +9,13 @@ from cluster.config import EngineConfig
 from cluster.engine.batch.packing import Batch, pack
 from cluster.engine.device.memory_limit import MemoryLimit
 from cluster.engine.device.out_of_memory import run_if_it_fits
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.interface import Forward
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.forward.tower import Tower
 from cluster.engine.startup.activations import FRAGMENTATION, estimate_activation_bytes
 from cluster.engine.startup.footprint import SLACK_BYTES
 from cluster.engine.startup.image_memory import estimate_feature_bytes, run_largest_image
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.engine.weights.memory import read_free_bytes
 from cluster.types import Encoding
 
@@ -76,21 +78,22 @@ def _count_graph_scratch_bytes(device: torch.device) -> int:
 
 @torch.inference_mode()
 def measure_activation_bytes(
-    model: PackedRewardModel, config: EngineConfig, max_tokens: int, tower: Tower | None = None
+    forward: PackedForward, config: EngineConfig, max_tokens: int, tower: Tower | None = None
 ) -> int:
     """Run a full batch, and return the GPU memory that it took, if the cache's size depends on it.
 
     The result is 0 for other configs, and all free memory if the batch does not fit.
     """
+    model = forward.model
     device = model.device
     is_sized = config.gpu_memory_utilization or config.max_memory_gib
     is_needed = is_sized and config.prompt_cache_mib is None
-    if not is_needed or device.type != "cuda" or not model.shares_prefixes or model.n_devices > 1:
+    if not is_needed or device.type != "cuda" or not forward.shares_prefixes or model.n_devices > 1:
         return 0
-    batch = _build_batch(model, _count_batch_tokens(model, config), max_tokens)
+    batch = _build_batch(model, _count_batch_tokens(forward, config), max_tokens)
     before = torch.cuda.memory_allocated(device)
     torch.cuda.reset_peak_memory_stats(device)
-    if run_if_it_fits(model.compute_pooled, batch) is None:
+    if run_if_it_fits(forward.compute_pooled, batch) is None:
         return read_free_bytes(str(device))
     if not fits_largest_image(tower, max_tokens):
         return read_free_bytes(str(device))
@@ -105,15 +108,17 @@ def measure_activation_bytes(
     return max(estimate, int(FRAGMENTATION * peak))
 
 
-def fits_full_batch(model: PackedRewardModel, config: EngineConfig, max_tokens: int) -> bool:
+def fits_full_batch(forward: Forward, config: EngineConfig, max_tokens: int) -> bool:
     """Run a full batch, and return whether there was enough memory."""
-    return _fits(model, _build_batch(model, _count_batch_tokens(model, config), max_tokens))
+    return _fits(
+        forward, _build_batch(forward.model, _count_batch_tokens(forward, config), max_tokens)
+    )
 
 
-def fits_longest_chat(model: PackedRewardModel, config: EngineConfig, max_tokens: int) -> bool:
+def fits_longest_chat(forward: Forward, config: EngineConfig, max_tokens: int) -> bool:
     """Run a chat of `max_tokens` if it exceeds a batch, and return whether it had enough memory."""
-    is_in_batch = max_tokens <= _count_batch_tokens(model, config)
-    return is_in_batch or _fits(model, _build_batch(model, max_tokens, max_tokens))
+    is_in_batch = max_tokens <= _count_batch_tokens(forward, config)
+    return is_in_batch or _fits(forward, _build_batch(forward.model, max_tokens, max_tokens))
 
 
 def fits_largest_image(tower: Tower | None, max_tokens: int) -> bool:
@@ -122,16 +127,18 @@ def fits_largest_image(tower: Tower | None, max_tokens: int) -> bool:
 
 
 @torch.inference_mode()
-def _fits(model: PackedRewardModel, batch: Batch) -> bool:
-    with model.without_graphs():  # A batch of very short chats does not fit a graph.
-        return run_if_it_fits(model.forward, batch) is not None
+def _fits(forward: Forward, batch: Batch) -> bool:
+    if isinstance(forward, PackedForward):  # A batch of very short chats does not fit a graph.
+        forward = forward.vary(graph_sizes=())
+    return run_if_it_fits(forward.compute_rewards, batch) is not None
 
 
-def _count_batch_tokens(model: PackedRewardModel, config: EngineConfig) -> int:
-    return min((config.token_budget, *model.row_sizes[-1:]))
+def _count_batch_tokens(forward: Forward, config: EngineConfig) -> int:
+    sizes = forward.plan.row_sizes if isinstance(forward, PackedForward) else ()
+    return min((config.token_budget, *sizes[-1:]))
 
 
-def _build_batch(model: PackedRewardModel, n_tokens: int, max_tokens: int) -> Batch:
+def _build_batch(model: LoadedModel, n_tokens: int, max_tokens: int) -> Batch:
     vocab_size = model.module.config.get_text_config().vocab_size
     ids = np.random.default_rng(0).integers(0, vocab_size, n_tokens, dtype=np.int32)
     return pack([Encoding(ids[at : at + max_tokens]) for at in range(0, n_tokens, max_tokens)])

@@ -89,6 +89,7 @@ def bench_checkpoint(
         "machine": describe_machine(engine.model.device),
         "compute_dtype": engine.info.compute_dtype,
         "execution_plan": engine.info.execution_plan,
+        "check_s": engine.check_s,
         "workloads": {
             name: _summarize(workload, seconds[name], rewards[name])
             for name, workload in workloads.items()

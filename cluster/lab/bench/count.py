@@ -40,11 +40,12 @@ from cluster.encoding.encoder import ChatEncoder
 from cluster.engine.batch.packing import Batch, pack
 from cluster.engine.batch.padding import pad_rows
 from cluster.engine.engine import Engine
-from cluster.engine.forward.graphs import GraphShape
-from cluster.engine.forward.llama_layers import build_fused_layers
-from cluster.engine.forward.model import PackedRewardModel, find_compute_weight
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.plan import Plan
 from cluster.engine.forward.prefix_cache import PrefixCache, SlotFormat
+from cluster.engine.forward.transformers_forward import TransformersForward
 from cluster.engine.invariance import candidate_sizes
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.lab.bench.models import Preset, build, flops_per_token
 from cluster.lab.bench.op_counter import CountingRecorder, FusedKernels, Kernel, Kind, OpCounter
 from cluster.types import Encoding, Numerics
@@ -221,19 +222,18 @@ def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
     A real engine enables some optimizations only after checking them at load time. Here, all those
     checks are assumed to pass.
     """
-    model = PackedRewardModel(
-        module, numerics, attention="eager" if numerics == "reference" else "tree"
-    )
+    model = LoadedModel.of(module)
     config = EngineConfig(model="tiny", numerics=numerics, token_budget=token_budget)
-    if numerics == "invariant":
-        model.row_sizes = candidate_sizes("cuda", token_budget)
-    engine = Engine(model, _load_encoder(), config)
-    if numerics != "reference":
-        model.fused_layers = build_fused_layers(module, "triton")
-        heads = 2 * module.config.num_key_value_heads, module.config.head_dim
-        slot = SlotFormat(heads, find_compute_weight(module).dtype, META)
-        layout = dict.fromkeys(range(module.config.num_hidden_layers), slot)
-        engine.prefix_cache = PrefixCache(CACHE_BYTES, layout)
+    if numerics == "reference":
+        own = TransformersForward(model, model.transformers_attention)
+        return Engine(own, _load_encoder(), config)
+    sizes = candidate_sizes("cuda", token_budget) if numerics == "invariant" else ()
+    plan = Plan("tree", numerics, fused_kernels="triton", row_sizes=sizes)
+    engine = Engine(PackedForward(model, plan), _load_encoder(), config)
+    heads = 2 * module.config.num_key_value_heads, module.config.head_dim
+    slot = SlotFormat(heads, model.dtype, META)
+    layout = dict.fromkeys(range(module.config.num_hidden_layers), slot)
+    engine.prefix_cache = PrefixCache(CACHE_BYTES, layout)
     return engine
 
 
@@ -251,22 +251,23 @@ def _run_counted(
 
     Returns the counter and the padded batches.
     """
-    model = engine.model
+    forward = engine.forward
+    sizes = forward.plan.row_sizes if isinstance(forward, PackedForward) else ()
     batches = []
     with OpCounter() as counter, FusedKernels(counter):
         if graphs:
-            sizes = candidate_sizes("cuda", GRAPH_ROWS)
-            n_rows = pad_rows(engine.pack_batch(encodings), sizes).n_unique_tokens
-            model.capture_graphs(
-                [GraphShape.of(n_rows, model.row_sizes)], CountingRecorder(counter)
-            )
+            assert isinstance(forward, PackedForward)
+            padded = pad_rows(engine.pack_batch(encodings), candidate_sizes("cuda", GRAPH_ROWS))
+            sizes = (padded.n_unique_tokens,)
+            forward = forward.vary(graph_sizes=sizes)
+            forward.capture_graphs(CountingRecorder(counter))
             counter.reset()
         for indices in engine.plan_batches(encodings):
             members = [encodings[i] for i in indices]
             batch = engine.pack_batch(members)
-            with engine.prefix_cache.use(batch, members) as forward:
-                model(batch, forward)
-            batches.append(pad_rows(batch, model.graphs.sizes if model.graphs else model.row_sizes))
+            with engine.prefix_cache.use(batch, members) as access:
+                forward.compute_rewards(batch, access)
+            batches.append(pad_rows(batch, sizes))
     return counter, batches
 
 

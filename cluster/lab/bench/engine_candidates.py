@@ -16,11 +16,16 @@ import torch
 from cluster.config import EngineConfig
 from cluster.engine.batch.packing import group_by_token_budget, pack
 from cluster.engine.device.selection import compute_dtype
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.interface import Forward
 from cluster.engine.forward.prefix_cache import PrefixCache
+from cluster.engine.forward.transformers_forward import TransformersForward
 from cluster.engine.startup.attention_choice import select_attention
-from cluster.engine.startup.execution_plan import configure_layers
+from cluster.engine.startup.batching_choice import select_row_sizes
+from cluster.engine.startup.layer_choice import select_layers
+from cluster.engine.startup.planning import build_plain_forward
+from cluster.engine.startup.record import Startup
 from cluster.engine.startup.tuning import resolve_prefix_cache_bytes
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.lab.bench.models import Preset, save
 from cluster.lab.bench.vllm_process import start_vllm
 from cluster.types import Encoding, Numerics
@@ -166,8 +171,8 @@ def _build_engine_candidate(
     it scores them one at a time.
     """
     config = EngineConfig(numerics=numerics, token_budget=token_budget, **settings)
-    model = _build_packed_model(module, numerics, max(token_budget, longest))
-    cache = PrefixCache(resolve_prefix_cache_bytes(config, model.device))
+    forward = _build_forward(module, config, max(token_budget, longest))
+    cache = PrefixCache(resolve_prefix_cache_bytes(config, forward.model.device))
     shared = config.min_shared_tokens
 
     def find_cached(encoding: Encoding) -> int:
@@ -178,8 +183,8 @@ def _build_engine_candidate(
         for group in group_by_token_budget(encodings, numerics, token_budget, shared, find_cached):
             part = [encodings[i] for i in group]
             batch = pack(part, numerics, shared, list(map(find_cached, part)))
-            with cache.use(batch, part) as forward:
-                model(batch, forward).tolist()
+            with cache.use(batch, part) as access:
+                forward.compute_rewards(batch, access).tolist()
 
     def units(encodings: Sequence[Encoding]) -> Iterator[tuple[Unit, Sequence[Encoding]]]:
         parts = [[e] for e in encodings] if numerics == "reference" else [list(encodings)]
@@ -189,20 +194,23 @@ def _build_engine_candidate(
     return EngineCandidate(name, units, cache.clear, runs_streaming=numerics != "reference")
 
 
-def _build_packed_model(module: Any, numerics: Numerics, largest_forward: int) -> PackedRewardModel:
-    """Build the engine's model from a copy of `module`, in the engine's default compute dtype.
+def _build_forward(module: Any, config: EngineConfig, largest_forward: int) -> Forward:
+    """Build the engine's pass on a copy of `module`, in the engine's default compute dtype.
 
     Args:
         largest_forward: The number of tokens of the largest forward pass to tune for.
     """
-    config = EngineConfig(numerics=numerics)
     dtype = compute_dtype(config, module.score.weight.device)
-    duplicate = _copy_module(module).to(dtype)
-    model = PackedRewardModel(duplicate, numerics, checkpoint_dtype=module.dtype)
-    if model.device.type == "cuda" and numerics != "reference":
-        select_attention(model, largest_forward)
-    configure_layers(model, largest_forward)
-    return model
+    model = LoadedModel.of(_copy_module(module).to(dtype), module.dtype)
+    if config.numerics == "reference":
+        return TransformersForward(model, model.transformers_attention)
+    startup = Startup.of(model, largest_forward)
+    forward = build_plain_forward(model, config)
+    if model.device.type == "cuda":
+        selected = select_attention(forward, startup, config.attention)
+        assert not isinstance(selected, str), selected
+        forward = selected
+    return select_row_sizes(select_layers(forward, startup), startup, largest_forward)
 
 
 @contextmanager

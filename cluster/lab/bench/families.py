@@ -1,6 +1,6 @@
 """Model family benchmark (`bench engine --shape`): published layer shapes with random weights.
 
-It compares the engine with vLLM or with Transformers' layers, and a LoRA adapter with its base.
+It compares the engine with vLLM or with its other plans, and a LoRA adapter with its base.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from cluster.engine.device.selection import resolve_device
 from cluster.engine.engine import Engine
 from cluster.lab.bench import rl_steps, shapes
 from cluster.lab.bench.machine import describe_machine
+from cluster.lab.bench.plans import build_alternatives
 from cluster.lab.bench.turns import (
     ADAPTER,
     ENGINE,
@@ -32,7 +33,6 @@ from cluster.lab.bench.turns import (
 )
 from cluster.types import Encoding
 
-MODEL_LAYERS = "layers: model"
 SMALL_WORKLOADS = ("grouped", "ungrouped")
 """The default workloads on a CPU. On a GPU, they are `rl_steps.STEPS`."""
 HALF_CHAT_TOKENS = 128
@@ -76,6 +76,8 @@ def bench_family(
         report("Saving a model with random weights")
         configs = _save_models(config, options, model_config, folder)
         engines = {name: Engine.load(each) for name, each in configs.items()}
+        if not options.vllm and not options.lora_rank:
+            engines |= build_alternatives(engines[ENGINE])
         candidates = {name: wrap_engine(each) for name, each in engines.items()}
         dtype = engines[ENGINE].info.compute_dtype
         for given in (options.vllm_options or [{}]) if options.vllm else ():
@@ -98,6 +100,7 @@ def bench_family(
         "compute_dtype": dtype,
         "clock": "CPU second" if uses_cpu_time(device) else "second",
         "candidates": {name: each.about for name, each in candidates.items()},
+        "check_s": engines[ENGINE].check_s,
         "workloads": results,
     }
 
@@ -111,8 +114,6 @@ def _save_models(
     if options.lora_rank:
         shapes.save_adapter(module, options.lora_rank, folder / "adapter")
         configs[ADAPTER] = replace(config, model=str(folder / "adapter"))
-    elif not options.vllm:
-        configs[MODEL_LAYERS] = replace(configs[ENGINE], layers="model")
     return configs
 
 

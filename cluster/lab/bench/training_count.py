@@ -31,7 +31,6 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
 from cluster.engine.batch.packing import Batch
-from cluster.engine.forward.model import PackedRewardModel
 from cluster.lab.bench import count
 from cluster.lab.bench.count import DEVICES, META, BatchShape
 from cluster.lab.bench.models import Preset, build
@@ -39,6 +38,7 @@ from cluster.lab.bench.op_counter import FREE_OPS, OpCounter, describe_kernel, o
 from cluster.rlhf.config import LoraSettings, TrainConfig
 from cluster.rlhf.training.model import prepare
 from cluster.rlhf.training.pairs import Pair
+from cluster.rlhf.training.trainable import TrainableModel
 from cluster.rlhf.training.trainer import Trainer
 
 PROMPT, RESPONSE = 400, 300
@@ -91,7 +91,7 @@ def _count_step(
     preset: Preset, config: TrainConfig, responses: int, mesh: DeviceMesh, peaks: count.Peaks
 ) -> dict[str, Any]:
     module = build(preset, META, getattr(torch, config.lora.base_dtype if config.lora else "float"))
-    model = PackedRewardModel(module.requires_grad_(True), config.numerics, attention="varlen")
+    model = TrainableModel(module.requires_grad_(True), config.numerics, attention="varlen")
     prepare(module, config)
     pairs = _make_pairs(config.pairs_per_step, responses, module.config.vocab_size)
     batches: list[Batch] = []

@@ -21,6 +21,7 @@ import torch
 
 from cluster.data.results import rewards_of
 from cluster.engine.engine import Engine
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.weights.memory import estimate_weight_bytes
 from cluster.lab.bench import checkpoint, rl_steps, workloads
 from cluster.lab.bench.machine import measure_gpu_s
@@ -59,7 +60,8 @@ def wrap_engine(engine: Engine) -> Candidate:
     """Return a candidate whose clock stands still while the engine checks a new padded size."""
     clock = time.process_time if uses_cpu_time(engine.model.device) else time.perf_counter
     probing_s = 0.0
-    probe: Any = engine.model.row_probe
+    forward = engine.forward
+    probe: Any = forward.row_probe if isinstance(forward, PackedForward) else None
     if probe is not None:
         check_size = probe.matches_anchor
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,20 +13,25 @@ import torch
 from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from cluster.config import EngineConfig
+from cluster.data.results import rewards_of, valid_items
 from cluster.engine.batch.budget import resolve_forward_tokens
 from cluster.engine.batch.packing import pack
 from cluster.engine.device.selection import compute_dtype, configure_cublas
 from cluster.engine.engine import Engine
-from cluster.engine.forward.llama_layers import build_fused_layers
+from cluster.engine.forward.llama_layers import LlamaLayers
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.invariance import candidate_sizes, find_invariant_sizes, list_linear_layers
-from cluster.engine.parity import verify
+from cluster.engine.parity import compute_ulp, get_bound_ulp, verify
+from cluster.engine.startup.batching_choice import limit_row_sizes
+from cluster.engine.verify.parity_chats import CHATS
 from cluster.errors import RewardError
 from cluster.lab.bench import workloads
 from cluster.lab.bench.engine import bench_engine
 from cluster.lab.bench.engine_candidates import ONE_BY_ONE
 from cluster.lab.bench.machine import matmul_peak
 from cluster.lab.bench.models import Preset
-from cluster.types import Encoding
+from cluster.lab.bench.plans import build_alternatives
+from cluster.types import Encoding, Score
 
 GIB = 2**30
 CHAT_TOKENS = 300
@@ -62,18 +67,20 @@ class MemoryUse:
 
 
 @dataclass(frozen=True, slots=True)
-class EngineResult:
-    """The correctness and speed results of one engine configuration.
+class PlanResult:
+    """The correctness and speed results of one plan.
 
     Attributes:
-        verified: The result of the comparison with plain Transformers.
+        change: How the plan differs from the one that start-up has selected, or "".
+        verified: The result of the comparison with plain Transformers. Another plan is compared
+            with the selected one.
         is_invariant: The outcome of `check_invariance`, or None outside `invariant` numerics.
         peak_share: The useful FLOP/s, with shared prefixes counted once, as a share of the
             measured matmul peak.
         chat_s: The latency of a single conversation of `CHAT_TOKENS`.
-        memory: The memory figures, or None on a CPU.
     """
 
+    change: str
     execution_plan: str
     fallbacks: tuple[str, ...]
     verified: str
@@ -82,41 +89,78 @@ class EngineResult:
     tokens_per_s: float
     peak_share: float
     chat_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class LoadResult:
+    """The results of one load.
+
+    Attributes:
+        plans: The selected plan, and any others on the same weights.
+        check_s: The seconds of each self-check.
+        memory: The memory figures of the selected plan, or None on a CPU.
+    """
+
+    plans: list[PlanResult]
+    check_s: Mapping[str, float]
     memory: MemoryUse | None
 
 
-def measure(config: EngineConfig) -> EngineResult:
+def measure(config: EngineConfig, compares_plans: bool = False) -> LoadResult:
     """Verify `config`, check its batch invariance, and time rollouts and a single conversation."""
     configure_cublas(config)  # This must precede the first matmul of the Transformers reference.
-    verified, passed = _verify(config)
+    verdict = _verify(config)
     engine = Engine.load(config)
-    module = engine.model.module
     device = engine.model.device
     after_load = _read_gpu_gib(device)
-    rollouts = select_fitting(
-        workloads.grouped(engine.info.vocab_size, N_PROMPTS[device.type]), engine.info.max_tokens
-    )
-    seconds = time_engine(engine, rollouts)
-    chat_s = time_engine(engine, workloads.uniform(engine.info.vocab_size, 1, CHAT_TOKENS, seed=0))
+    plans = [_measure_plan("", engine, *verdict)]
     memory = None
     if device.type == "cuda":
         cache = engine.prompt_stats.max_bytes / GIB
         memory = MemoryUse(*after_load, cache, torch.cuda.max_memory_reserved(device) / GIB)
-    n_weights = sum(m.in_features * m.out_features for m in list_linear_layers(module.base_model))
+    for name, other in build_alternatives(engine) if compares_plans else ():
+        plans.append(_measure_plan(name, other, *_compare_plans(other, engine)))
+    return LoadResult(plans, engine.check_s, memory)
+
+
+def _measure_plan(change: str, engine: Engine, verified: str, is_right: bool) -> PlanResult:
+    info = engine.info
+    device = engine.model.device
+    grouped = workloads.grouped(info.vocab_size, N_PROMPTS[device.type])
+    rollouts = select_fitting(grouped, info.max_tokens)
+    seconds = time_engine(engine, rollouts)
+    chat_s = time_engine(engine, workloads.uniform(info.vocab_size, 1, CHAT_TOKENS, seed=0))
+    layers = list_linear_layers(engine.model.module.base_model)
+    n_weights = sum(layer.in_features * layer.out_features for layer in layers)
     flops = 2.0 * n_weights * pack(rollouts, "fast").n_unique_tokens
-    peak = matmul_peak(device, getattr(torch, engine.info.compute_dtype))
-    is_invariant = check_invariance(engine) if config.numerics == "invariant" else None
-    return EngineResult(
-        engine.info.execution_plan,
-        engine.info.fallbacks,
+    peak = matmul_peak(device, getattr(torch, info.compute_dtype))
+    is_invariant = check_invariance(engine) if info.numerics == "invariant" else None
+    return PlanResult(
+        change,
+        info.execution_plan,
+        info.fallbacks,
         verified,
         is_invariant,
-        passed and is_invariant is not False,
+        is_right and is_invariant is not False,
         workloads.n_tokens(rollouts) / seconds,
         flops / seconds / peak,
         chat_s,
-        memory,
     )
+
+
+def _compare_plans(other: Engine, selected: Engine) -> tuple[str, bool]:
+    """Compare the rewards of `verify`'s chats. Each plan may err as much as that allows."""
+    encodings = valid_items(selected.encoder.encode_all([chat for _, chat in CHATS]))
+    pairs = zip(other.score(encodings), selected.score(encodings), strict=True)
+    # A custom head may find nothing to read in a chat.
+    scored = [(ours, theirs) for ours, theirs in pairs if isinstance(theirs, Score)]
+    rewards, expected = (np.array(rewards_of(each), float) for each in zip(*scored, strict=True))
+    ulp = compute_ulp(float(np.abs(expected).max()), selected.info.dtype)
+    ulps = float(np.abs(rewards - expected).max()) / ulp
+    limit = 2 * get_bound_ulp(selected.info)
+    passed = ulps <= limit
+    answer = "yes" if passed else "NO"
+    return f"{answer}, within {ulps:.2g} ulp of the selected plan (limit {limit:g})", passed
 
 
 def select_fitting(encodings: Sequence[Encoding], max_tokens: int) -> list[Encoding]:
@@ -165,14 +209,14 @@ def check_invariance(engine: Engine) -> bool:
 
     expected = [score_uncached([chat])[0] for chat in chats]
     results = [score_uncached(chats), score(engine, chats)]
-    sizes = engine.model.row_sizes
-    # The conversations now exceed the largest matmul.
-    engine.model.row_sizes = tuple(size for size in sizes if size <= 512) or sizes[:1]
+    forward = engine.forward
+    if isinstance(forward, PackedForward) and forward.plan.row_sizes:
+        # The conversations now exceed the largest matmul.
+        engine.forward = limit_row_sizes(forward, max(512, forward.plan.row_sizes[0]))
     try:
-        with engine.model.without_graphs():
-            results.append(score_uncached(chats))
+        results.append(score_uncached(chats))
     finally:
-        engine.model.row_sizes = sizes
+        engine.forward = forward
     return all(rewards == expected for rewards in results)
 
 
@@ -248,8 +292,7 @@ def check_matmul_sizes(device: str) -> list[str]:
             module = auto.from_config(shape, dtype=compute_dtype(config, on))
         for parameter in module.parameters():  # Biases are initialized to zero.
             parameter.data.normal_(0, 0.02)
-        fused = build_fused_layers(module, "torch")
-        sizes = find_invariant_sizes(module, budget, fused.list_matmuls() if fused else None)
+        sizes = find_invariant_sizes(module, budget, LlamaLayers(module, "torch").list_matmuls())
         rejected = ", ".join(str(size) for size in tried if size not in sizes)
         lines.append(f"| {name} | {len(sizes)} | {rejected or 'none'} |")
     return lines

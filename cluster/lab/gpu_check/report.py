@@ -1,6 +1,6 @@
 """The Markdown report of `gpu-check`.
 
-Each row is measured in a separate process, because some CUDA errors make the device unusable for
+Each load is measured in a separate process, because some CUDA errors make the device unusable for
 the rest of a process.
 """
 
@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import click
 
 from cluster.config import EngineConfig
-from cluster.lab.gpu_check.measurements import CHAT_TOKENS, measure
+from cluster.lab.gpu_check.measurements import CHAT_TOKENS, PlanResult, measure
 from cluster.threads import limit_torch_threads
 
 ENGINE_COLUMNS = (
@@ -37,6 +37,7 @@ MEMORY_COLUMNS = (
     "GiB of prefix cache",
     "GiB reserved at the peak",
 )
+CHECK_COLUMNS = ("model", "settings", "seconds of each self-check")
 FALLBACK_COLUMNS = ("model", "settings", "fallback")
 
 T = TypeVar("T")
@@ -61,6 +62,7 @@ class Report:
         self._deadline = deadline
         self.lines: list[str] = []
         self._fallbacks: list[str] = []
+        self._checks: list[str] = []
         self._memory: list[str] = []
         self.passed = True
 
@@ -81,30 +83,48 @@ class Report:
             self.passed = False
             return None
 
-    def add_engine_tables(self, configs: Sequence[tuple[str, EngineConfig]]) -> None:
-        """Measure each (model name, config), and add tables of results, memory and fallbacks."""
+    def add_engine_tables(
+        self, configs: Sequence[tuple[str, EngineConfig]], compares_plans: bool
+    ) -> None:
+        """Measure each (model name, config), and add the tables of its results.
+
+        Args:
+            compares_plans: Whether a load in the default numerics also measures its other plans.
+        """
         self.start_table(ENGINE_COLUMNS)
         for name, config in configs:
-            self._add_engine_row(name, config)
-        for columns, rows in ((MEMORY_COLUMNS, self._memory), (FALLBACK_COLUMNS, self._fallbacks)):
+            is_default = config.numerics == "invariant" and not config.quantization
+            self._add_engine_rows(name, config, compares_plans and is_default)
+        for columns, rows in (
+            (MEMORY_COLUMNS, self._memory),
+            (CHECK_COLUMNS, self._checks),
+            (FALLBACK_COLUMNS, self._fallbacks),
+        ):
             if rows:
                 self.start_table(columns)
                 self.lines += rows
 
-    def _add_engine_row(self, name: str, config: EngineConfig) -> None:
-        settings: list[str | None] = [config.numerics, config.quantization]
-        settings.append("no CUDA graphs" if config.cuda_graph_rows == 0 else None)
-        settings.append("layers: model" if config.layers == "model" else None)
-        cells = f"{name} | {', '.join(filter(None, settings))}"
-        if figures := self.run_step(cells, measure, config):
-            invariant = {True: "yes", False: "NO", None: ""}[figures.is_invariant]
-            self.lines.append(
-                f"| {cells} | {figures.verified} | {invariant} | {figures.tokens_per_s:,.0f} "
-                f"| {figures.peak_share:.0%} | {1000 * figures.chat_s:.1f} ms "
-                f"| {figures.execution_plan} |"
-            )
-            if figures.memory is not None:
-                sizes = " | ".join(f"{gib:.2f}" for gib in astuple(figures.memory))
-                self._memory.append(f"| {cells} | {sizes} |")
-            self._fallbacks += [f"| {cells} | {fallback} |" for fallback in figures.fallbacks]
-            self.passed &= figures.passed
+    def _add_engine_rows(self, name: str, config: EngineConfig, compares_plans: bool) -> None:
+        settings = filter(None, (config.numerics, config.quantization))
+        cells = f"{name} | {', '.join(settings)}"
+        result = self.run_step(cells, measure, config, compares_plans)
+        if result is None:
+            return
+        for plan in result.plans:
+            self._add_plan_row(f"{cells}, {plan.change}" if plan.change else cells, plan)
+        if result.memory is not None:
+            sizes = " | ".join(f"{gib:.2f}" for gib in astuple(result.memory))
+            self._memory.append(f"| {cells} | {sizes} |")
+        if result.check_s:
+            times = ", ".join(f"{check} {s:.2f}" for check, s in result.check_s.items())
+            self._checks.append(f"| {cells} | {times} |")
+
+    def _add_plan_row(self, cells: str, plan: PlanResult) -> None:
+        invariant = {True: "yes", False: "NO", None: ""}[plan.is_invariant]
+        self.lines.append(
+            f"| {cells} | {plan.verified} | {invariant} | {plan.tokens_per_s:,.0f} "
+            f"| {plan.peak_share:.0%} | {1000 * plan.chat_s:.1f} ms | {plan.execution_plan} |"
+        )
+        self._fallbacks += [f"| {cells} | {fallback} |" for fallback in plan.fallbacks]
+        if not plan.passed:
+            self.passed = False

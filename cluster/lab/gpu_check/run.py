@@ -78,7 +78,12 @@ def run_checks(options: Options) -> tuple[str, bool]:
     with tempfile.TemporaryDirectory() as folder:
         models = _prepare_models(report, options, folder)
         report.add_engine_tables(
-            [(name, each) for name, base in models.items() for each in _list_configs(base, options)]
+            [
+                (name, each)
+                for name, base in models.items()
+                for each in _list_configs(base, options)
+            ],
+            compares_plans=options.full,
         )
         if device == "cuda":
             _check_shared_gpu(report, *next(iter(models.items())))
@@ -120,10 +125,6 @@ def _list_configs(base: EngineConfig, options: Options) -> Iterator[EngineConfig
     for numerics in options.chosen or get_args(Numerics):
         config = replace(base, numerics=numerics)
         yield config
-        if numerics == "invariant" and options.device == "cuda":
-            yield replace(config, cuda_graph_rows=0)
-        if numerics == "invariant":
-            yield replace(config, layers="model")
         if numerics == "invariant" and has_fp8:
             yield replace(config, quantization="fp8")
 

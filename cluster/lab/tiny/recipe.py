@@ -25,7 +25,6 @@ from cluster.config import EngineConfig
 from cluster.data.files.outputs import list_model_files
 from cluster.encoding.encoder import ChatEncoder
 from cluster.engine.engine import Engine
-from cluster.engine.forward.model import PackedRewardModel
 from cluster.lab.tiny.bad_sentences import foreign_text
 from cluster.lab.tiny.curriculum import STAGES, Stage, stage_groups
 from cluster.lab.tiny.damage import DAMAGE, damaged_groups
@@ -41,6 +40,7 @@ from cluster.rlhf.training.checkpoints import save_trained
 from cluster.rlhf.training.model import load_starting_model
 from cluster.rlhf.training.pairs import Pair
 from cluster.rlhf.training.run import write_model
+from cluster.rlhf.training.trainable import TrainableModel
 from cluster.rlhf.training.trainer import (
     OnStep,
     Schedule,
@@ -239,7 +239,7 @@ def _use_threads(number: int) -> Iterator[None]:
 
 
 def run_stage(
-    model: PackedRewardModel,
+    model: TrainableModel,
     encoder: ChatEncoder,
     runs: Sequence[list[GradedGroup]],
     config: TrainConfig,

@@ -29,12 +29,12 @@ from torch.nn.functional import logsigmoid
 
 from cluster.engine.batch.packing import pack
 from cluster.engine.device.cpu_features import has_bfloat16_instructions
-from cluster.engine.forward.model import PackedRewardModel
 from cluster.errors import ConfigError
 from cluster.offline.plots import save_figure
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.divergence import check_step
 from cluster.rlhf.training.pairs import Pair, n_steps, split_micro_batches, steps
+from cluster.rlhf.training.trainable import TrainableModel
 from cluster.types import Stored
 
 MIN_SHARED_TOKENS = 16
@@ -151,7 +151,7 @@ class Trainer:
 
     def __init__(
         self,
-        model: PackedRewardModel,
+        model: TrainableModel,
         config: TrainConfig,
         total_steps: int,
         schedule: Schedule | None = None,
@@ -160,7 +160,7 @@ class Trainer:
         self.config = config
         self.total_steps = total_steps
         self.step_number = 0
-        self._by_chat = model.numerics == "reference"
+        self._by_chat = model.own_attention is not None
         self._schedule = schedule or cosine_with_warmup(config, total_steps)
         self.accelerator = accelerator or make_accelerator(config)
         optimizer = torch.optim.AdamW(
@@ -178,9 +178,9 @@ class Trainer:
         self.model, self.optimizer = self.accelerator.prepare(model, optimizer)
 
     @property
-    def unwrapped(self) -> PackedRewardModel:
+    def unwrapped(self) -> TrainableModel:
         """The model without accelerate's wrappers."""
-        model: PackedRewardModel = self.accelerator.unwrap_model(self.model)
+        model: TrainableModel = self.accelerator.unwrap_model(self.model)
         return model
 
     def step(self, pairs: Sequence[Pair]) -> StepReport:
@@ -294,7 +294,7 @@ def pair_rewards(
     """Return the chosen and the rejected rewards [N] from one packed forward pass of `model`."""
     sides = [pair.chosen for pair in pairs] + [pair.rejected for pair in pairs]
     with warnings.catch_warnings():  # The rewards are never modified in place.
-        warnings.filterwarnings("ignore", r"FSDP2-wrapped module \(FSDPPackedRewardModel")
+        warnings.filterwarnings("ignore", r"FSDP2-wrapped module \(FSDPTrainableModel")
         rewards: Tensor = model(pack(sides, config.numerics, MIN_SHARED_TOKENS))
     return rewards[: len(pairs)], rewards[len(pairs) :]
 
@@ -350,7 +350,7 @@ def bradley_terry_loss(
 
 
 def new_trainer(
-    model: PackedRewardModel,
+    model: TrainableModel,
     pairs: Sequence[Pair],
     config: TrainConfig,
     schedule: Callable[[int], Schedule] | None = None,

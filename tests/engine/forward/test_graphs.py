@@ -2,19 +2,20 @@
 
 from dataclasses import replace
 from itertools import count
+from unittest.mock import patch
 
 import numpy as np
 import pytest
-import torch
 from support.recording import EmulatedRecorder
-from support.scoring import for_mixes, group, rewards, unrelated
+from support.scoring import change_plan, for_mixes, group, rewards, unrelated
 from support.varlen import GPU_ROWS, engine_as_on_gpu
 
 from cluster import Encoding, EngineConfig
 from cluster.engine.batch.packing import pack
 from cluster.engine.forward import graphs
+from cluster.engine.startup import graph_setup
 from cluster.engine.startup.activations import resolve_graph_rows
-from cluster.engine.startup.self_checks import capture_graphs, list_graph_sizes
+from cluster.engine.startup.record import Startup
 from cluster.lab.bench.shapes import build_config
 
 pytestmark = pytest.mark.usefixtures("tree_calls")
@@ -22,7 +23,13 @@ pytestmark = pytest.mark.usefixtures("tree_calls")
 
 def capture(engine, *sizes):
     recorder = EmulatedRecorder()
-    capture_graphs(engine.model, sizes, recorder, engine.prefix_cache.layout, 2048)
+    startup = Startup.of(engine.model, 2048)
+    with (
+        patch.object(graph_setup, "CudaRecorder", return_value=recorder),
+        patch.object(graph_setup, "list_graph_sizes", return_value=sizes),
+    ):
+        setup = graph_setup.GraphSetup(())
+        engine.forward = setup.enable(engine.forward, engine.prefix_cache.layout, startup)
     return recorder
 
 
@@ -30,7 +37,7 @@ def capture(engine, *sizes):
 def load_tree(random_checkpoint):
     def load(numerics="invariant", **settings):
         engine = engine_as_on_gpu(random_checkpoint, numerics, "tree", **settings)
-        engine.model.row_sizes = GPU_ROWS
+        change_plan(engine, row_sizes=GPU_ROWS)
         return engine
 
     return load
@@ -75,25 +82,15 @@ def test_a_batch_that_no_graph_holds_runs_as_a_plain_pass(load_tree, monkeypatch
         assert recorder.launched == launches
 
 
-def test_graphs_serve_neither_training_nor_the_transformers_forward_pass(load_tree, varlen_calls):
-    engine = load_tree()
-    recorder = capture(engine, 256)
-    recorder.launched = 0
-    engine.model.requires_grad_()(pack(unrelated(256))).sum().backward()
-    engine.model.use_transformers_forward()
-    assert recorder.launched == 0
-    assert engine.model.graphs is None
-
-
 def test_no_graphs_are_captured_on_a_cpu(load):
-    assert load(device="cpu", cuda_graph_rows=512).model.graphs is None
+    assert load(device="cpu", cuda_graph_rows=512).forward.graphs is None
 
 
 def test_there_are_few_sizes_and_none_pads_by_more_than_a_quarter(load_tree):
-    model = load_tree().model
-    assert [list_graph_sizes(model, rows) for rows in (0, 255, 300)] == [(), (), (256,)]
-    model.row_sizes = tuple(range(16, 16_385, 16))
-    sizes = list_graph_sizes(model, 16_384)
+    forward = load_tree().forward
+    list_sizes = graph_setup.list_graph_sizes
+    assert [list_sizes(forward, rows) for rows in (0, 255, 300)] == [(), (), (256,)]
+    sizes = list_sizes(forward.vary(row_sizes=tuple(range(16, 16_385, 16))), 16_384)
     assert (len(sizes), sizes[0], sizes[-1]) == (21, 128, 16_384)
     assert max(np.divide(sizes[5:], sizes[4:-1])) == 1.25
 
@@ -118,12 +115,12 @@ def test_a_model_that_cannot_be_captured_runs_without_graphs(load_tree, caplog, 
     runs = count(1)
     hook, reason = {
         "reads a value": (lambda _, __, out: out * out.max().item(), "RuntimeError: operation not"),
-        "counts": (lambda _, __, out: out * next(runs), "ModelRefused: the graph for 256"),
-        "counts in the last rows": (scale_last_rows, "ModelRefused: the graph for 256"),
+        "counts": (lambda _, __, out: out * next(runs), "the graph for 256"),
+        "counts in the last rows": (scale_last_rows, "the graph for 256"),
     }[host]
     engine.model.module.base_model.layers[1].mlp.register_forward_hook(hook)
     capture(engine, 256, 512)
-    assert engine.model.graphs is None
+    assert engine.forward.graphs is None
     assert caplog.text.count(f"without CUDA graphs: {reason}") == 1
 
 
@@ -134,23 +131,21 @@ def test_a_graph_that_does_not_write_the_cache_is_not_used(load_tree, monkeypatc
     engine = load_tree()
     monkeypatch.setattr(graphs.GraphShape, "list_inputs", blank_slots)
     capture(engine, 256)
-    assert engine.model.graphs is None
+    assert engine.forward.graphs is None
 
 
 def test_fast_graphs_multiply_the_shapes_of_the_plain_pass_that_checks_them(load_tree):
     """On a GPU, a matmul of a few pooled rows uses a different kernel than one of all rows."""
     engine = load_tree("fast", layers="auto")
-    engine.model.row_sizes = ()
-    engine.model.fused_layers = type(engine.model.fused_layers)(engine.model.module.model, "torch")
-    last = engine.model.fused_layers.list_matmuls()[-1]
+    change_plan(engine, row_sizes=(), fused_kernels="torch")
+    last = engine.forward.layers.list_matmuls()[-1]
     last.register_forward_hook(lambda _, __, out: out * (1 + len(out) / 100))
     capture(engine, 256)
-    assert engine.model.graphs.sizes == (256,)
+    assert engine.forward.graphs.sizes == (256,)
 
 
 def test_rewards_outlast_the_next_replay(load_tree):
     engine = load_tree()
     capture(engine, 256)
-    with torch.inference_mode():
-        first, second = (engine.model(pack([chat])) for chat in unrelated(20, 30))
+    first, second = (engine.forward.compute_rewards(pack([chat])) for chat in unrelated(20, 30))
     assert [*first.tolist(), *second.tolist()] == rewards(engine, unrelated(20, 30))

@@ -10,13 +10,17 @@ from torch import nn
 from cluster import Encoding
 from cluster.engine.batch.packing import pack
 from cluster.engine.device.host_memory import HostMemory, list_tensors
-from cluster.engine.forward.llama_layers import LlamaLayers, build_fused_layers, list_kernel_choices
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.llama_layers import LlamaLayers, list_kernel_choices
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.plan import Plan
 from cluster.engine.kernels import cpu
 from cluster.engine.kernels.native import find_compiler
 from cluster.engine.startup import self_checks
-from cluster.engine.startup.execution_plan import configure_layers
+from cluster.engine.startup.batching_choice import select_row_sizes
+from cluster.engine.startup.layer_choice import select_layers
+from cluster.engine.startup.record import Startup
 from cluster.engine.weights.fp8 import disable_input_rounding, find_fp8_layers, quantize
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.engine.weights.weight_storage import defer_upcast, upcast
 
 pytestmark = pytest.mark.skipif(find_compiler() is None, reason="needs a C++ compiler")
@@ -52,10 +56,17 @@ def build(family, **more):
     return module.eval().requires_grad_(False)
 
 
-def tuned(family="Llama", numerics="fast", layers="auto"):
-    model = PackedRewardModel(build(family), numerics)
-    configure_layers(model, 2048, layers)
-    return model
+def plain(module, numerics="fast"):
+    return PackedForward(LoadedModel.of(module), Plan("tiled", numerics))
+
+
+def tune(forward):
+    startup = Startup.of(forward.model, 2048)
+    return select_row_sizes(select_layers(forward, startup), startup, 2048)
+
+
+def fuse(module):
+    return LlamaLayers(module, list_kernel_choices(module)[0])
 
 
 def chats():
@@ -69,16 +80,16 @@ def chats():
 @pytest.mark.thorough
 @pytest.mark.parametrize("family", FAMILIES)
 def test_fused_layers_are_as_accurate_as_transformers_layers(family):
-    model = PackedRewardModel(build(family), "invariant")
+    module = build(family)
+    forward = plain(module, "invariant")
     batch = pack(chats(), "invariant")
-    before = {name: p.clone() for name, p in model.module.named_parameters()}
-    with torch.inference_mode():
-        own = model.compute_pooled(batch).float()
-        configure_layers(model, 2048)
-        assert model.fused_layers is not None
-        native = model.compute_pooled(batch).float()
-        float32 = PackedRewardModel(model.module.float(), "invariant").compute_pooled(batch)
-    for name, parameter in model.module.named_parameters():
+    before = {name: p.clone() for name, p in module.named_parameters()}
+    own = forward.compute_pooled(batch).float()
+    forward = tune(forward)
+    assert forward.plan.fused_kernels
+    native = forward.compute_pooled(batch).float()
+    float32 = plain(module.float(), "invariant").compute_pooled(batch)
+    for name, parameter in module.named_parameters():
         assert torch.equal(parameter, before[name].float())
     noise, error = ((x - float32).norm(dim=-1) / float32.norm(dim=-1) for x in (own, native))
     assert error.max() < 1.5 * noise.max() + 2.0**-8
@@ -89,12 +100,12 @@ def test_an_engine_holds_weights_once_and_is_batch_invariant(tmp_path, tiny_toke
     build("Llama", vocab_size=4096, pad_token_id=5).save_pretrained(tmp_path)
     tiny_tokenizer.save_pretrained(tmp_path)
     engine = load_engine(tmp_path, head_dtype="float32")
-    held = {m.weight.untyped_storage().data_ptr() for m in engine.model.fused_layers.list_matmuls()}
+    held = {m.weight.untyped_storage().data_ptr() for m in engine.forward.layers.list_matmuls()}
     named = engine.model.module.named_parameters()
     own = [parameter for name, parameter in named if name.endswith("_proj.weight")]
     assert len(own) == 7 * 2
     assert {p.untyped_storage().data_ptr() for p in own} == held
-    if not engine.model.row_sizes:
+    if not engine.forward.plan.row_sizes:
         pytest.skip("matmuls are not batch-invariant on this device")
     mix = chats()
     expected = alone(engine, mix)
@@ -103,16 +114,17 @@ def test_an_engine_holds_weights_once_and_is_batch_invariant(tmp_path, tiny_toke
 
 
 def test_float32_states_do_not_depend_on_the_bucket_size():
-    model = PackedRewardModel(build("Llama, biases").float(), "invariant")
-    configure_layers(model, 2048)
-    if not model.row_sizes:
+    forward = tune(plain(build("Llama, biases").float(), "invariant"))
+    if not forward.plan.row_sizes:
         pytest.skip("matmuls are not batch-invariant on this device")
     chat = chats()[0]
     others = (Encoding(np.zeros(n, np.int32)) for n in range(1, 400, 32))
     with torch.inference_mode():
-        expected = model.compute_pooled(pack([chat], "invariant"))[0]
+        expected = forward.compute_pooled(pack([chat], "invariant"))[0]
         for other in others:
-            assert torch.equal(model.compute_pooled(pack([other, chat], "invariant"))[1], expected)
+            assert torch.equal(
+                forward.compute_pooled(pack([other, chat], "invariant"))[1], expected
+            )
 
 
 @pytest.mark.parametrize("kernels", ["native", "torch"])
@@ -120,54 +132,53 @@ def test_float32_states_do_not_depend_on_the_bucket_size():
 def test_a_long_batch_runs_its_row_wise_steps_in_pieces_with_the_same_bits(
     family, kernels, monkeypatch
 ):
-    model = PackedRewardModel(build(family).float(), "invariant")
+    forward = plain(build(family).float(), "invariant").vary(fused_kernels=kernels)
+    forward = select_row_sizes(forward, Startup.of(forward.model, 2048), 2048)
     batch = pack(chats(), "invariant")
-    model.fused_layers = build_fused_layers(model.module, kernels)
-    configure_layers(model, 2048, "model")
-    if not model.row_sizes or model.row_sizes[0] > 256:
+    if not forward.plan.row_sizes or forward.plan.row_sizes[0] > 256:
         pytest.skip("small matmuls are not batch-invariant on this device")
 
     seen = []
     run_mlp = LlamaLayers._run_mlp
     with torch.inference_mode():
-        whole = model.compute_pooled(batch)
-        model.row_sizes = model.row_sizes[:1]
+        whole = forward.compute_pooled(batch)
+        forward = forward.vary(row_sizes=forward.plan.row_sizes[:1])
         monkeypatch.setattr(
             LlamaLayers, "_run_mlp", lambda *args: seen.append(len(args[-1])) or run_mlp(*args)
         )
-        assert torch.equal(model.compute_pooled(batch), whole)
+        assert torch.equal(forward.compute_pooled(batch), whole)
 
-    assert max(seen) == model.row_sizes[0]
+    assert max(seen) == forward.plan.row_sizes[0]
 
 
 def test_non_contiguous_rotary_embeddings_give_the_same_result():
-    model = tuned()
+    forward = tune(plain(build("Llama")))
     batch = pack(chats(), "fast")
-    rotary = model.module.base_model.rotary_emb
+    rotary = forward.model.module.base_model.rotary_emb
 
     class Strided(nn.Module):
         def forward(self, *args, **kwargs):
             return [x.mT.contiguous().mT for x in rotary(*args, **kwargs)]
 
     with torch.inference_mode():
-        expected = model.compute_pooled(batch)
-        model.module.base_model.rotary_emb = Strided()
-        assert torch.equal(model.compute_pooled(batch), expected)
+        expected = forward.compute_pooled(batch)
+        forward.model.module.base_model.rotary_emb = Strided()
+        assert torch.equal(forward.compute_pooled(batch), expected)
 
 
 def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
-    model = tuned()
+    forward = tune(plain(build("Llama")))
     sizes = []
-    for matmul in model.fused_layers.list_matmuls():
+    for matmul in forward.layers.list_matmuls():
 
-        def counted(x, forward=matmul.forward):
+        def counted(x, original=matmul.forward):
             sizes.append(len(x))
-            return forward(x)
+            return original(x)
 
         monkeypatch.setattr(matmul, "forward", counted)
 
     with torch.inference_mode():
-        model(
+        forward.compute_rewards(
             pack(
                 [Encoding(np.arange(n, 2 * n, dtype=np.int32) % 290) for n in (300, 400)],
                 "invariant",
@@ -176,31 +187,31 @@ def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
 
     assert set(sizes[:5]) == {sizes[0]}
     assert sizes[0] >= 700
-    assert set(sizes[5:]) == {model.row_sizes[0]}
+    assert set(sizes[5:]) == {forward.plan.row_sizes[0]}
 
 
 def test_inaccurate_fused_layers_fall_back_to_transformers_layers(monkeypatch, caplog):
     original = LlamaLayers._run_mlp
     monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: 1.05 * original(*args))
-    assert tuned().fused_layers is None
+    assert tune(plain(build("Llama"))).plan.fused_kernels is None
     assert "fused layers" in caplog.text
     monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: torch.nan * original(*args))
-    assert not self_checks.are_fused_layers_accurate(PackedRewardModel(build("Llama"), "fast"))
+    assert "differs" in self_checks.check_fused_layers(plain(build("Llama")), "native")
 
 
 def test_kernel_choices_follow_the_model():
     assert list_kernel_choices(build("Llama")) == ["native", "torch"]
     assert list_kernel_choices(build("Llama", intermediate_size=170)) == ["torch"]
     assert list_kernel_choices(build("Llama", hidden_act="gelu")) == []
-    assert build_fused_layers(build("Llama", hidden_act="gelu")) is None
+    assert tune(plain(build("Llama", hidden_act="gelu"))).plan.fused_kernels is None
 
 
 def test_without_a_compiler_the_torch_kernels_run(monkeypatch):
     monkeypatch.setattr("cluster.engine.kernels.cpu.load_library", lambda *_: None)
     monkeypatch.setitem(cpu.failures, cpu.SOURCE, "no compiler; install g++")
-    assert build_fused_layers(build("Llama")).kernels == "torch"
+    assert tune(plain(build("Llama"))).plan.fused_kernels == "torch"
     with pytest.raises(RuntimeError, match="install g"):
-        build_fused_layers(build("Llama"), "native")
+        LlamaLayers(build("Llama"), "native")
 
 
 def stored_as(storage, family="Qwen2"):
@@ -237,9 +248,7 @@ def test_merged_weights_are_held_once_and_follow_updates_and_sleep(family, stora
     with disable_input_rounding(module):
         expected = unfused(module)
         with torch.inference_mode():
-            every = [
-                build_fused_layers(module, name) for name in (*list_kernel_choices(module), "torch")
-            ]
+            every = [LlamaLayers(module, name) for name in (*list_kernel_choices(module), "torch")]
 
         held = {x.untyped_storage().data_ptr() for x in list_tensors(module)}
         for matmul in (matmul for layers in every for matmul in layers.list_matmuls()):
@@ -270,12 +279,12 @@ def test_fp8_inputs_are_rounded_as_in_the_transformers_forward():
     def attend_to_self(query, key, value, layer):
         return value.repeat_interleave(len(query) // len(key), 0).transpose(0, 1)
 
-    actual = build_fused_layers(module).compute_pooled(
+    actual = fuse(module).compute_pooled(
         ids_T, torch.zeros_like(ids_T), attend_to_self, torch.arange(len(ids_T))
     )
     assert (actual - expected).abs().median() < 1e-5
 
 
 def test_converting_weights_per_layer_gives_bitwise_equal_results():
-    at_load, per_layer = (build_fused_layers(stored_as(kind)) for kind in ("float32", "bfloat16"))
+    at_load, per_layer = (fuse(stored_as(kind)) for kind in ("float32", "bfloat16"))
     assert torch.equal(fused(at_load), fused(per_layer))

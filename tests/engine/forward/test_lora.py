@@ -16,6 +16,7 @@ from transformers import AutoModelForSequenceClassification
 from cluster.calls.weight_chunks import pack_into_chunks
 from cluster.engine.device.host_memory import HostMemory, list_tensors
 from cluster.engine.startup import self_checks
+from cluster.engine.startup.batching_choice import limit_row_sizes
 from cluster.engine.weights import lora
 
 WEIGHTS = "adapter_model.safetensors"
@@ -189,7 +190,7 @@ def test_changing_adapters_moves_no_weight_and_changes_no_other_reward(
 @pytest.mark.slow
 def test_an_adapter_does_not_merge_a_base_that_is_not_fused(base, adapter, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(self_checks, "are_fused_layers_accurate", lambda *_: False)
+        patch.setattr(self_checks, "check_fused_layers", lambda *_: "they differ")
         engine = load_engine(base, **FLOAT32)
     layout = list_layout(engine)
 
@@ -241,7 +242,7 @@ def test_a_size_is_not_used_if_an_adapters_matmul_rounds_differently_at_it(adapt
 
     assert rewards(engine, batch) == alone(engine, batch)
     assert engine.info.execution_plan.startswith("fused")
-    assert odd_size not in engine.model.row_sizes
+    assert not engine.forward.row_probe.matches_anchor(odd_size)
 
 
 @pytest.mark.slow
@@ -256,7 +257,7 @@ def test_a_long_chat_runs_in_pieces_with_the_same_bits(adapter, monkeypatch):
         n_rows.append(len(low))
         accumulate(up, low, out)
 
-    engine.model.row_sizes = tuple(size for size in engine.model.row_sizes if size <= 128)
+    engine.forward = limit_row_sizes(engine.forward, 128)
     monkeypatch.setattr(lora.LoraUp, "accumulate", count_rows)
 
     assert rewards(engine, chat) == whole
@@ -280,7 +281,7 @@ def test_new_matrices_give_the_rewards_of_a_fresh_load_also_after_offloading(
 
     memory = HostMemory(list_tensors(engine.model.module))  # On a CPU, `sleep` moves nothing.
     memory.offload()
-    matmuls = engine.model.fused_layers.list_matmuls()
+    matmuls = engine.forward.layers.list_matmuls()
     assert not any(matmul.weight.untyped_storage().nbytes() for matmul in matmuls)
     memory.restore()
     assert rewards(engine, CHATS) == rewards(fresh, CHATS)

@@ -26,7 +26,8 @@ from transformers import AutoModelForSequenceClassification
 from cluster.calls.weight_chunks import pack_into_chunks
 from cluster.engine.forward import module_kernels
 from cluster.engine.kernels.cpu import NativeKernels
-from cluster.engine.startup import execution_plan, self_checks
+from cluster.engine.startup import layer_choice, planning, self_checks
+from cluster.rlhf.training.trainable import TrainableModel
 
 WIDE_HEADS = {"head_dim": 32, "global_head_dim": 64}
 WIDE_INPUTS = {"hidden_size_per_layer_input": 32}
@@ -198,7 +199,7 @@ def test_a_judge_with_towers_gets_the_kernels_only_in_its_text_layers(tmp_path):
     engine = load_engine(tmp_path, head="judge", **FAST)
     assert engine.info.execution_plan.startswith(BOTH)
     text_modules = set(engine.model.module.base_model.language_model.modules())
-    assert text_modules >= engine.model.module_kernels.forwards.keys()
+    assert text_modules >= engine.forward.plan.module_kernels.build_forwards(engine.model).keys()
 
 
 @pytest.mark.parametrize(
@@ -213,7 +214,7 @@ def test_a_judge_with_towers_gets_the_kernels_only_in_its_text_layers(tmp_path):
     ids=str,
 )
 def test_other_settings_keep_the_transformers_modules(gemma, settings, kernel_calls, monkeypatch):
-    monkeypatch.setattr(execution_plan, "has_compiler", lambda _: False)  # Compiling takes minutes.
+    monkeypatch.setattr(planning, "has_compiler", lambda _: False)  # Compiling takes minutes.
     engine = load_engine(gemma, **FAST | settings)
     rewards(engine, CHATS)
     assert engine.info.execution_plan.startswith(NEITHER)
@@ -224,8 +225,8 @@ def test_gradients_and_the_copies_of_self_checks_do_not_run_the_kernels(gemma, k
     engine = load_engine(gemma, **FAST)
     kernel_calls.clear()
     with torch.enable_grad():
-        engine.model(engine.pack_batch(CHATS))
-    assert self_checks.check_packing(engine.model, 128) is None
+        TrainableModel(engine.model.module)(engine.pack_batch(CHATS))
+    assert self_checks.check_packing(engine.forward, 128) is None
     assert kernel_calls == []
 
 
@@ -309,7 +310,7 @@ def test_kernels_that_cannot_be_built_leave_the_transformers_modules(gemma, monk
     def load(device, dtype):
         raise RuntimeError("no C++ compiler")
 
-    monkeypatch.setattr(execution_plan, "load_module_ops", load)
+    monkeypatch.setattr(layer_choice, "load_module_ops", load)
     engine = load_engine(gemma, **FAST)
     assert engine.info.execution_plan.startswith(NEITHER)
     assert "no C++ compiler" in engine.info.fallbacks[0]
@@ -332,7 +333,7 @@ def test_kernels_that_are_not_batch_invariant_are_dropped_before_batching(gemma,
 
 @pytest.mark.thorough
 def test_the_kernels_stay_if_something_else_breaks_batch_invariance(gemma, monkeypatch):
-    monkeypatch.setattr(self_checks, "is_batch_invariant", lambda *_: False)
+    monkeypatch.setattr(self_checks, "check_batch_invariance", lambda *_: "it is not")
     info = load_engine(gemma, dtype="float32").info
     assert info.execution_plan.startswith(BOTH)
     assert info.forward == "alone"

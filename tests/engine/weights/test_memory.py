@@ -55,7 +55,7 @@ def test_doctor_and_the_loader_reject_an_oversized_model_with_one_message(
 ):
     monkeypatch.setattr("cluster.engine.weights.memory.read_free_bytes", lambda _: stored_bytes - 1)
     *_, check = model_checks(EngineConfig(model=str(random_checkpoint)))
-    monkeypatch.delattr("cluster.engine.forward.model.load_module")
+    monkeypatch.delattr("cluster.engine.weights.loaded_model.load_module")
     with pytest.raises(ModelRefused, match="does not fit") as refusal:
         load_engine(random_checkpoint)
     assert check.state == "problem"

@@ -30,6 +30,13 @@ NORM = "model.norm.weight"
 CUDNN_ERROR = RuntimeError("cuDNN error: CUDNN_STATUS_EXECUTION_FAILED")
 
 
+def copy_engine(engine):
+    """Return an engine on the same weights, whose forward pass a test may replace."""
+    other = copy.copy(engine)
+    other.forward = copy.copy(engine.forward)
+    return other
+
+
 @pytest.fixture(scope="module")
 def loaded(smallest_checkpoint):
     return load_engine(smallest_checkpoint, dtype="float32", max_tokens=128)
@@ -40,7 +47,7 @@ def make(loaded, smallest_checkpoint, monkeypatch):
     """Return a function that makes a replica. To save time, all share the weights of `loaded`."""
     weights = copy.deepcopy(loaded.model.module.state_dict())
 
-    def make(load=lambda _: copy.copy(loaded), **options):
+    def make(load=lambda _: copy_engine(loaded), **options):
         return LoneReplica(monkeypatch, smallest_checkpoint, load, **options)
 
     monkeypatch.setattr("gc.collect", int)
@@ -74,10 +81,10 @@ async def test_a_replica_that_returns_nan_rejects_the_batch(lone):
 
 
 async def test_a_replica_that_raises_rejects_the_batch_and_never_recovers(lone):
-    lone.engine.compute_rewards = Mock(side_effect=CUDNN_ERROR)
+    lone.engine.forward.compute_rewards = Mock(side_effect=CUDNN_ERROR)
     await assert_faulty(lone, "raised RuntimeError")
 
-    del lone.engine.compute_rewards
+    del lone.engine.forward.compute_rewards
     await lone.nap()
     await assert_faulty(lone, "raised RuntimeError")
 
@@ -93,7 +100,7 @@ async def test_an_error_of_one_percent_after_sleep_is_found_before_a_batch(lone,
 
 @pytest.mark.parametrize("changed", ["revision", "encoder", "execution_plan", "hardware"])
 async def test_a_reload_that_may_compute_differently_gets_new_answers(lone, changed):
-    other = copy.copy(lone.engine)
+    other = copy_engine(lone.engine)
     other.info = replace(other.info, **{changed: "other"})
     lone.load = lambda _: other
 
@@ -170,11 +177,11 @@ async def test_the_check_uses_no_cached_token(lone):
 
 async def test_failures_that_are_not_in_a_row_replace_nothing(lone):
     def fail_once(*_):
-        del lone.engine.compute_rewards
+        del lone.engine.forward.compute_rewards
         raise CUDNN_ERROR
 
     for _ in range(3):
-        lone.engine.compute_rewards = fail_once
+        lone.engine.forward.compute_rewards = fail_once
         await lone.nap()
 
     await assert_healthy(lone)
@@ -189,30 +196,32 @@ async def test_failures_that_are_not_in_a_row_replace_nothing(lone):
     ],
 )
 async def test_a_check_that_lacks_memory_is_repeated_before_the_next_batch(lone, error):
-    lone.engine.compute_rewards = Mock(side_effect=error)
+    lone.engine.forward.compute_rewards = Mock(side_effect=error)
     scale_weight(lone.engine, -1)
     await lone.nap()
     await lone.nap()
     await lone.replica.check_health()
 
-    del lone.engine.compute_rewards
+    del lone.engine.forward.compute_rewards
 
     await assert_faulty(lone, "was off by")
 
 
 async def test_a_replica_without_memory_says_so_and_stays(lone):
-    lone.engine.compute_rewards = Mock(side_effect=torch.OutOfMemoryError)
+    lone.engine.forward.compute_rewards = Mock(side_effect=torch.OutOfMemoryError)
     result = await lone.score(SAMPLES)
     assert result.lacks_memory
 
-    del lone.engine.compute_rewards
+    del lone.engine.forward.compute_rewards
     await assert_healthy(lone)
 
 
 async def test_a_model_whose_outputs_always_vary_is_not_checked(make, loaded):
-    noisy = copy.copy(loaded)
+    noisy = copy_engine(loaded)
     counter = itertools.count()
-    noisy.compute_rewards = lambda batch, _: torch.tensor([float(next(counter))] * len(batch))
+    noisy.forward.compute_rewards = lambda batch, _=None: torch.tensor(
+        [float(next(counter))] * len(batch)
+    )
     lone = await make(lambda _: noisy).start()
 
     await lone.nap()
@@ -224,15 +233,15 @@ def start_with_noise(make, loaded, shares_at_load):
     """Start a replica whose runs at load are off by these shares of the limit."""
     limit = compute_limit("float32", [1.0])
     shares = iter(shares_at_load)
-    noisy = copy.copy(loaded)
-    noisy.compute_rewards = lambda batch, _: torch.tensor(
+    noisy = copy_engine(loaded)
+    noisy.forward.compute_rewards = lambda batch, _=None: torch.tensor(
         [1 + next(shares, 0) * limit] * len(batch)
     )
     return make(lambda _: noisy).start()
 
 
 def return_always(engine, output):
-    engine.compute_rewards = lambda batch, _: torch.tensor([output] * len(batch))
+    engine.forward.compute_rewards = lambda batch, _=None: torch.tensor([output] * len(batch))
 
 
 @pytest.mark.parametrize("shares", [[0, 0.2], [0, 0, 0, 0.2], [0, 5]], ids=str)
@@ -254,7 +263,7 @@ async def test_kernels_that_do_not_repeat_are_still_checked_for_faults(make, loa
 
     return_always(lone.engine, math.nan)
     if reason == "raised RuntimeError":
-        lone.engine.compute_rewards = Mock(side_effect=CUDNN_ERROR)
+        lone.engine.forward.compute_rewards = Mock(side_effect=CUDNN_ERROR)
     await lone.nap()
 
     await assert_faulty(lone, reason)
@@ -282,7 +291,7 @@ async def test_slight_noise_keeps_the_whole_check(make, loaded):
 @pytest.mark.parametrize("is_alone", [False, True])
 async def test_a_batch_that_breaks_a_replica_counts_only_after_a_good_check(lone, is_alone):
     def break_device(_):
-        lone.engine.compute_rewards = Mock(side_effect=CUDNN_ERROR)
+        lone.engine.forward.compute_rewards = Mock(side_effect=CUDNN_ERROR)
         raise CUDNN_ERROR
 
     lone.engine.start_scoring = break_device
@@ -296,7 +305,7 @@ async def test_a_batch_that_breaks_a_replica_counts_only_after_a_good_check(lone
 
 @pytest.mark.parametrize("reason", ["setting", "own backend"])
 async def test_without_the_check_a_backend_gets_no_other_input(make, loaded, reason):
-    engine = copy.copy(loaded)
+    engine = copy_engine(loaded)
     if reason == "own backend":
         engine.__class__ = type("Own", (Engine,), {})
 
@@ -308,7 +317,7 @@ async def test_without_the_check_a_backend_gets_no_other_input(make, loaded, rea
 
 
 async def test_the_message_names_the_node_and_the_gpus(make, loaded, monkeypatch):
-    engine = copy.copy(loaded)
+    engine = copy_engine(loaded)
     engine.info = replace(engine.info, device="cuda:0")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "6,7")
     lone = await make(lambda _: engine).start()

@@ -65,7 +65,8 @@ async def test_a_device_that_keeps_up_with_its_host_delays_no_result(
 
     device_done.set()
     events = []
-    monkeypatch.setattr(lone.engine, "compute_rewards", note("launch", lone.engine.compute_rewards))
+    forward = lone.engine.forward
+    monkeypatch.setattr(forward, "compute_rewards", note("launch", forward.compute_rewards))
     monkeypatch.setattr(Download, "read", note("read", Download.read))
     await asyncio.gather(lone.score(FIRST), lone.score(SECOND))
     assert events == ["launch", "read", "launch", "read"]

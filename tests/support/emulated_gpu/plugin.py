@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 from support.emulated_gpu.values import computed_values
 
-from cluster.engine.startup import execution_plan
+from cluster.engine.startup import planning
 
 MAX_PROBED_ROWS = 1024
 """The CPU computes every matmul, so loading probes 4 sizes instead of 64."""
@@ -13,9 +13,9 @@ MAX_PROBED_ROWS = 1024
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop():
-    def largest_forward(config, device, max_tokens, original=execution_plan.largest_forward):
+    def largest_forward(config, device, max_tokens, original=planning.largest_forward):
         rows = original(config, device, max_tokens)
         return min(rows, MAX_PROBED_ROWS) if device.type == "cuda" else rows
 
-    with computed_values(), patch.object(execution_plan, "largest_forward", largest_forward):
+    with computed_values(), patch.object(planning, "largest_forward", largest_forward):
         return (yield)

@@ -130,14 +130,27 @@ def list_gpu_kernels(name: str, device: torch.device, dtype: torch.dtype) -> tup
     return GPU_KERNELS if resolve_backend(name, device, dtype) in GPU_KERNELS else ()
 
 
-def load_backend(name: str, device: torch.device, dtype: torch.dtype = torch.bfloat16) -> Backend:
-    """Return the backend called `name`. Raises ConfigError for an unknown name."""
-    name = resolve_backend(name, device, dtype)
-    if name not in _MODULES:
+def require_inference_backend(name: str, dtype: torch.dtype) -> None:
+    """Raise ConfigError unless the setting `name` can serve a model that computes in `dtype`."""
+    if name == "padded":
         raise ConfigError(
-            f"unknown attention backend {name!r}; use one of auto, {', '.join(_MODULES)}"
+            "attention 'padded' is only for training, because it cannot read the prefix cache; "
+            "set attention to auto"
         )
-    backend: Backend = import_module(f"{__name__}.{_MODULES[name]}").prepare
+    if name not in ("auto", *_MODULES, *_STORED_NAMES):
+        names = ", ".join(each for each in _MODULES if each != "padded")
+        raise ConfigError(f"unknown attention backend {name!r}; use one of auto, {names}")
+    if name in GPU_KERNELS and dtype is torch.float32:
+        raise ConfigError(
+            f"attention {name!r} requires a GPU and half precision, but the compute dtype is "
+            "float32; set attention to auto"
+        )
+
+
+def load_backend(name: str, device: torch.device, dtype: torch.dtype = torch.bfloat16) -> Backend:
+    """Return the backend called `name`."""
+    module = _MODULES[resolve_backend(name, device, dtype)]
+    backend: Backend = import_module(f"{__name__}.{module}").prepare
     return backend
 
 

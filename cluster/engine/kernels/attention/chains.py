@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from cluster.engine.batch.packing import Batch, IntArray, Segment
+from cluster.types import TokenIds
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,3 +67,11 @@ def list_context_ranges(segments: tuple[Segment, ...], segment: Segment) -> list
         segment = segments[segment.parent]
         runs.append((segment.start, segment.end))
     return runs[::-1]
+
+
+def unpack_sequences(batch: Batch) -> Iterator[TokenIds]:
+    """Yield the token ids of each sequence in `batch`, which must have no cached prefixes."""
+    for last in batch.last_token_N.tolist():
+        segment = next(s for s in batch.segments if s.start <= last < s.end)
+        context = list_context_ranges(batch.segments, segment)
+        yield np.concatenate([batch.input_ids_T[a : min(b, last + 1)] for a, b in context])

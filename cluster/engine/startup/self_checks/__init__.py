@@ -3,6 +3,9 @@
 This package runs in the process that holds the model. It belongs to the engine's layer `startup`,
 and may import the layers below that; see `cluster.engine`.
 
+A check takes a candidate, usually a `PackedForward`. It returns why that fails, or None, and leaves
+the model as it was.
+
 Each check runs a few "trial" conversations of random token ids with and without the optimization.
 It compares hidden states and not just rewards, whose rounding could hide a fault.
 
@@ -17,55 +20,40 @@ from cluster.engine.startup.self_checks.attention_kernel import (
     check_attention_kernel,
     trace_attention,
 )
-from cluster.engine.startup.self_checks.batch_invariance import is_batch_invariant
-from cluster.engine.startup.self_checks.compiled_layers import (
-    are_compiled_layers_accurate,
-    compute_trial_states,
-)
-from cluster.engine.startup.self_checks.cuda_graphs import (
-    capture_graphs,
-    list_graph_sizes,
-)
-from cluster.engine.startup.self_checks.fused_layers import are_fused_layers_accurate
-from cluster.engine.startup.self_checks.module_kernels import is_module_kernel_accurate
-from cluster.engine.startup.self_checks.packing import (
-    check_packing,
-    require_transformers_forward,
-    run_trial,
-    select_forward_mode,
-    stop_packing,
-)
+from cluster.engine.startup.self_checks.batch_invariance import check_batch_invariance
+from cluster.engine.startup.self_checks.compiled_layers import check_compiled_layers
+from cluster.engine.startup.self_checks.default_attention import select_transformers_attention
+from cluster.engine.startup.self_checks.fused_layers import check_fused_layers
+from cluster.engine.startup.self_checks.images import check_images
+from cluster.engine.startup.self_checks.module_kernels import check_module_kernel
+from cluster.engine.startup.self_checks.packing import check_packing, require_transformers_forward
 from cluster.engine.startup.self_checks.prefix_cache import check_prefix_cache
 from cluster.engine.startup.self_checks.reduced_model import count_trial_layers, limit_layers
-from cluster.engine.startup.self_checks.scan import is_scan_accurate
+from cluster.engine.startup.self_checks.scan import check_scan
 from cluster.engine.startup.self_checks.trials import (
     MIN_SHARED_TOKENS,
     build_trial_chats,
+    explain_error,
     measure_relative_error,
-    summarize_error,
 )
 
 __all__ = [
     "MIN_SHARED_TOKENS",
-    "are_compiled_layers_accurate",
-    "are_fused_layers_accurate",
     "build_trial_chats",
-    "capture_graphs",
     "check_attention_kernel",
+    "check_batch_invariance",
+    "check_compiled_layers",
+    "check_fused_layers",
+    "check_images",
+    "check_module_kernel",
     "check_packing",
     "check_prefix_cache",
-    "compute_trial_states",
+    "check_scan",
     "count_trial_layers",
-    "is_batch_invariant",
-    "is_module_kernel_accurate",
-    "is_scan_accurate",
+    "explain_error",
     "limit_layers",
-    "list_graph_sizes",
     "measure_relative_error",
     "require_transformers_forward",
-    "run_trial",
-    "select_forward_mode",
-    "stop_packing",
-    "summarize_error",
+    "select_transformers_attention",
     "trace_attention",
 ]

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from cluster.engine.batch.packing import Batch, pack
 from cluster.engine.device.out_of_memory import is_out_of_memory
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.kernels.attention import (
     AttentionFn,
     LayerAttention,
@@ -55,7 +55,7 @@ class AttentionCall(NamedTuple):
 
 
 @torch.inference_mode()
-def trace_attention(model: PackedRewardModel, max_tokens: int) -> list[AttentionCall]:
+def trace_attention(forward: PackedForward, max_tokens: int) -> list[AttentionCall]:
     """Run one small batch, and return each of its attention calls."""
     calls: list[AttentionCall] = []
 
@@ -67,8 +67,8 @@ def trace_attention(model: PackedRewardModel, max_tokens: int) -> list[Attention
 
         return run
 
-    chats = build_trial_chats(model.module.config, max_tokens)
-    model.compute_pooled(pack(chats, model.numerics), watch=record)
+    chats = build_trial_chats(forward.model.module.config, max_tokens)
+    forward.compute_pooled(pack(chats), watch=record)
     return calls
 
 

@@ -19,15 +19,16 @@ from torch import Tensor
 
 from cluster.engine.batch.packing import NO_SHARING, Batch, pack
 from cluster.engine.batch.padding import pad_rows
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.device.out_of_memory import NO_MEMORY_TO_CHECK, run_if_it_fits
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.kernels.attention import (
     GPU_KERNELS,
     AttentionFn,
     LayerAttention,
-    resolve_backend,
 )
 from cluster.engine.startup.self_checks.reduced_model import limit_layers
 from cluster.engine.startup.self_checks.trials import MIN_SHARED_TOKENS, are_equal
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.types import Encoding
 
 SHARED_PROMPT_TOKENS = 70
@@ -42,36 +43,42 @@ CROWD_CHATS, CROWD_TOKENS = 256, 4
 selects kernels by the number of sequences and by the longest one."""
 
 
+def check_batch_invariance(forward: PackedForward, max_tokens: int) -> str | None:
+    """Return a reason unless conversations have the same hidden states alone and in one batch."""
+    is_invariant = run_if_it_fits(_is_batch_invariant, forward, max_tokens)
+    if is_invariant is None:
+        return NO_MEMORY_TO_CHECK
+    return None if is_invariant else "a conversation's hidden states depend on its batch"
+
+
 @torch.inference_mode()
-def is_batch_invariant(
-    model: PackedRewardModel, max_tokens: int, share_prefixes: bool = True
-) -> bool:
-    """Return whether conversations have the same hidden states alone and in one batch."""
+def _is_batch_invariant(forward: PackedForward, max_tokens: int) -> bool:
+    model = forward.model
     chats = _build_chats(model, max_tokens)
-    min_shared = MIN_SHARED_TOKENS if share_prefixes else NO_SHARING
+    min_shared = MIN_SHARED_TOKENS if forward.shares_prefixes else NO_SHARING
     short = pack(chats[: len(LENGTHS)], "invariant", min_shared)
     batches = [pack(chats, "invariant", min_shared)]
-    batches += [pad_rows(short, (size,)) for size in list_trial_sizes(model)]
+    batches += [pad_rows(short, (size,)) for size in list_trial_sizes(forward)]
     with limit_layers(model.module):
-        if not _match_alone(model, batches, chats):
+        if not _match_alone(forward, batches, chats):
             return False
-        if resolve_backend(model.attention, model.device, model.dtype) not in GPU_KERNELS:
+        if forward.plan.attention not in GPU_KERNELS:
             return True
         crowd = _build_crowd(model, max_tokens)
-        return _match_alone(model, [pack(crowd, "invariant", NO_SHARING)], crowd[:2])
+        return _match_alone(forward, [pack(crowd, "invariant", NO_SHARING)], crowd[:2])
 
 
 def _match_alone(
-    model: PackedRewardModel, batches: Sequence[Batch], chats: Sequence[Encoding]
+    forward: PackedForward, batches: Sequence[Batch], chats: Sequence[Encoding]
 ) -> bool:
     """Return whether `chats`, with which each batch begins, have the same states there as alone."""
-    alone = [_trace(model, pack([chat], "invariant"), [chat])[0] for chat in chats]
+    alone = [_trace(forward, pack([chat], "invariant"), [chat])[0] for chat in chats]
     return all(
-        all(map(are_equal, _trace(model, batch, chats[: len(batch)]), alone)) for batch in batches
+        all(map(are_equal, _trace(forward, batch, chats[: len(batch)]), alone)) for batch in batches
     )
 
 
-def _trace(model: PackedRewardModel, batch: Batch, chats: Sequence[Encoding]) -> list[list[Tensor]]:
+def _trace(forward: PackedForward, batch: Batch, chats: Sequence[Encoding]) -> list[list[Tensor]]:
     """Run `batch`, and return each chat's last hidden state and its tokens' checksums."""
     checksums: list[Tensor] = []
 
@@ -83,7 +90,7 @@ def _trace(model: PackedRewardModel, batch: Batch, chats: Sequence[Encoding]) ->
 
         return run
 
-    hidden_ND = model.compute_pooled(batch, watch=record)[: len(chats)].cpu()
+    hidden_ND = forward.compute_pooled(batch, watch=record)[: len(chats)].cpu()
     by_token = torch.stack(checksums, 1).cpu()
     return [
         [hidden_ND[i], by_token[batch.find_rows(i, np.arange(chat.n_tokens))]]
@@ -97,26 +104,27 @@ def _sum_bits(states_THD: Tensor) -> Tensor:
     return (states_THD + 0.0).view(integers).sum((1, 2), dtype=torch.int32)  # -0.0 becomes 0.0.
 
 
-def list_trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
+def list_trial_sizes(forward: PackedForward) -> tuple[int, ...]:
     """Return extra batch sizes, in padded tokens, at which to test batch invariance on a GPU.
 
     A GPU reduction may round differently at another token count. The result therefore has every
     power of two, from 1,024 up, that the model pads batches to. On a CPU it is empty, because
     `select_vector_aligned` has already removed the sizes that change elementwise results.
     """
-    if model.device.type == "cpu":
+    if forward.model.device.type == "cpu":
         return ()
-    return tuple(size for size in model.row_sizes if size >= 1024 and not size & (size - 1))
+    sizes = forward.plan.row_sizes
+    return tuple(size for size in sizes if size >= 1024 and not size & (size - 1))
 
 
-def _build_crowd(model: PackedRewardModel, max_tokens: int) -> list[Encoding]:
+def _build_crowd(model: LoadedModel, max_tokens: int) -> list[Encoding]:
     rng = np.random.default_rng(0)
     vocab_size = model.module.config.get_text_config().vocab_size
     shape = CROWD_CHATS, min(CROWD_TOKENS, max_tokens)
     return [Encoding(ids) for ids in rng.integers(0, vocab_size, shape, dtype=np.int32)]
 
 
-def _build_chats(model: PackedRewardModel, max_tokens: int) -> list[Encoding]:
+def _build_chats(model: LoadedModel, max_tokens: int) -> list[Encoding]:
     """Return conversations of random token ids for the self-check."""
     rng = np.random.default_rng(0)
     vocab_size = model.module.config.get_text_config().vocab_size

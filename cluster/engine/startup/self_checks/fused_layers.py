@@ -18,8 +18,9 @@ from torch import Tensor, nn
 
 from cluster.engine.batch.packing import pack
 from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
-from cluster.engine.forward.llama_layers import build_fused_layers
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.llama_layers import list_kernel_choices
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.plan import Plan
 from cluster.engine.kernels import Kernels, eager, load_kernels
 from cluster.engine.kernels.transformers_attention import select_exact_attention, set_attention
 from cluster.engine.startup.self_checks.reduced_model import (
@@ -32,10 +33,12 @@ from cluster.engine.startup.self_checks.trials import (
     MIN_SHARED_TOKENS,
     build_trial_chats,
     disable_tf32,
+    explain_error,
     measure_relative_error,
     run_transformers_forward,
 )
 from cluster.engine.weights.fp8 import disable_input_rounding, find_fp8_layers
+from cluster.engine.weights.loaded_model import LoadedModel
 
 FP8_MARGIN = 1.02
 """The fused kernels' error in quantizing hidden states to FP8 may be this many times torch's."""
@@ -46,43 +49,53 @@ LAYERS_NOISE = 2.0**-8
 Transformers layers, plus at most this much."""
 
 
+def check_fused_layers(unfused: PackedForward, kernels: str) -> str | None:
+    """Return why the fused layers with `kernels` must not replace those of `unfused`, or None.
+
+    They run on a copy, because building them for the model itself would merge its weights.
+    """
+    try:
+        if _are_accurate(unfused, kernels):
+            return None
+    except Exception as error:  # Compilers and drivers raise many types.
+        return explain_error(error)
+    return "their output differs from Transformers' layers"
+
+
 @disable_tf32()
 @torch.inference_mode()
-def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = None) -> bool:
-    """Return whether the fused layers with `kernels` are as accurate as the Transformers layers."""
+def _are_accurate(unfused: PackedForward, kernels: str) -> bool:
+    model = unfused.model
     reduced = copy_to_float32(model.module)
+    if not list_kernel_choices(reduced):
+        return True
     with limit_layers(model.module), remove_towers(model.module):
         originals = list(model.module.parameters())
     chats = build_trial_chats(reduced.config, CHAT_TOKENS)
-    batch = pack(chats, model.numerics, MIN_SHARED_TOKENS)
+    batch = pack(chats, min_shared_tokens=MIN_SHARED_TOKENS)
 
-    def measure_error() -> float:
+    def measure_error(attention: str, fused_kernels: str | None) -> float:
+        plan = Plan(attention, unfused.plan.numerics, fused_kernels)
+        trial = PackedForward(LoadedModel.of(reduced), plan)
         return measure_relative_error(trial.compute_pooled(batch), truth_ND)
 
     exact = select_exact_attention(reduced.config, model.transformers_attention)
     set_attention(reduced, exact)
+    attention = unfused.plan.attention
     with disable_input_rounding(reduced):  # FP8's rounding of the inputs would hide a fault.
         truth_ND = run_transformers_forward(reduced, chats).hidden_ND
-        attention = "eager" if is_half_only(model) else model.attention
-        trial = PackedRewardModel(reduced, model.numerics, attention=attention)
-        trial.fused_layers = build_fused_layers(reduced, kernels)
-        if trial.fused_layers is None:
-            return True
-        kernels = trial.fused_layers.kernels
-        if measure_error() > MAX_RELATIVE_ERROR[torch.float32]:
+        error = measure_error("eager" if is_half_only(unfused) else attention, kernels)
+        if error > MAX_RELATIVE_ERROR[torch.float32]:
             return False
         if model.dtype is not torch.float32:
-            trial.fused_layers = None
-            trial.attention = model.attention
             _share_embeddings(reduced, model.module)
             for (name, copied), original in zip(reduced.named_parameters(), originals, strict=True):
                 # A copied LoRA matrix is an inference tensor, so it cannot multiply shared data.
                 is_shared = original.is_cuda and ".lora_" not in name
                 if copied is not original:
                     copied.data = original.data if is_shared else original.data.clone()
-            baseline = measure_error()
-            trial.fused_layers = build_fused_layers(reduced, kernels)
-            if not measure_error() <= 2 * baseline + LAYERS_NOISE < math.inf:
+            baseline = measure_error(attention, None)
+            if not measure_error(attention, kernels) <= 2 * baseline + LAYERS_NOISE < math.inf:
                 return False
     if not find_fp8_layers(reduced):
         return True

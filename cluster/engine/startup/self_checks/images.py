@@ -19,17 +19,18 @@ from torch import Tensor
 from cluster.checkpoint.formats import get_text_model
 from cluster.engine.batch.packing import pack
 from cluster.engine.device.out_of_memory import is_out_of_memory
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.forward.tower import Tower
-from cluster.engine.kernels.attention import IMPLEMENTATION
+from cluster.engine.forward.transformers_forward import TransformersForward
 from cluster.engine.kernels.recurrence.layers import avoid_fla_in_float32
-from cluster.engine.kernels.transformers_attention import disable_cudnn_attention, set_attention
+from cluster.engine.kernels.transformers_attention import disable_cudnn_attention
 from cluster.engine.startup.self_checks.trials import (
     differ_beyond_rounding,
     measure_relative_error,
     summarize_error,
 )
 from cluster.engine.weights.fp8 import disable_input_rounding
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.types import Encoding
 
 MAX_INPUT_ERROR = 2.0**-9
@@ -38,23 +39,20 @@ MAX_INPUT_ERROR = 2.0**-9
 
 @disable_cudnn_attention()
 @torch.inference_mode()
-def check_images(model: PackedRewardModel, tower: Tower, chat: Encoding) -> str | None:
-    """Return why `model` cannot pack chats with images, such as `chat`, or None if it can."""
-    batch = pack([chat], model.numerics)
+def check_images(
+    forward: PackedForward, own: TransformersForward, tower: Tower, chat: Encoding
+) -> str | None:
+    """Return why `forward` treats `chat` and its image otherwise than `own` does, or None."""
+    model = forward.model
+    batch = pack([chat])
     with disable_input_rounding(model.module):
-        set_attention(model.module, model.transformers_attention)
-        try:
-            with avoid_fla_in_float32(model.module):
-                own = tower.attach_pixels(batch, [chat])
-                *expected_inputs, expected_TD = _record(
-                    model, lambda: next(model.compute_reference_states(own))
-                )
-        finally:
-            set_attention(model.module, IMPLEMENTATION)
+        with avoid_fla_in_float32(model.module):
+            whole = tower.attach_pixels(batch, [chat])
+            *expected_inputs, expected_TD = _record(model, lambda: next(own.compute_states(whole)))
         try:
             packed = tower.attach_features(batch, [chat])
             packed = replace(packed, last_token_N=np.arange(chat.n_tokens))
-            *inputs, hidden_TD = _record(model, lambda: model.compute_pooled(packed))
+            *inputs, hidden_TD = _record(model, lambda: forward.compute_pooled(packed))
         except Exception as error:  # Another version of Transformers may have other interfaces.
             if is_out_of_memory(error):
                 raise
@@ -70,7 +68,7 @@ def check_images(model: PackedRewardModel, tower: Tower, chat: Encoding) -> str 
     return None
 
 
-def _record(model: PackedRewardModel, run: Callable[[], Tensor]) -> list[Tensor]:
+def _record(model: LoadedModel, run: Callable[[], Tensor]) -> list[Tensor]:
     """Return the embeddings [T, D] and the rotary angles of a forward pass, then its result."""
     recorded: list[Tensor] = []
 

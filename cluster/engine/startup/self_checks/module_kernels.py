@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
-from cluster.engine.forward.module_kernels import Forward, build_forward, is_norm
+from cluster.engine.forward.module_kernels import ModuleFn, build_forward, is_norm
 from cluster.engine.kernels import load_module_ops
 from cluster.engine.startup.self_checks.fused_layers import LAYERS_NOISE
 from cluster.engine.startup.self_checks.trials import disable_tf32, measure_relative_error
@@ -36,16 +36,23 @@ NORM_LAYOUTS: tuple[Layout, ...] = (
 Gemma's queries, and with gaps like Qwen3.5's."""
 
 
+def check_module_kernel(
+    part: Any, widths: Sequence[int], device: torch.device, dtype: torch.dtype
+) -> str | None:
+    """Return why modules like `part`, with rows of `widths`, must not run in a kernel, or None."""
+    if all(_is_accurate(part, width, device, dtype) for width in widths):
+        return None
+    return "its output differs from Transformers'"
+
+
 @disable_tf32()
 @torch.inference_mode()
-def is_module_kernel_accurate(
-    part: Any, width: int, device: torch.device, dtype: torch.dtype
-) -> bool:
+def _is_accurate(part: Any, width: int, device: torch.device, dtype: torch.dtype) -> bool:
     """Return whether the kernel of `part` is as accurate as its `forward` on rows of `width`."""
     stand_in, x = _build_stand_in(part, width, device, dtype)
     layouts = NORM_LAYOUTS if is_norm(part) else NORM_LAYOUTS[:1]
 
-    def run(forward: Forward, x: Tensor) -> Tensor:
+    def run(forward: ModuleFn, x: Tensor) -> Tensor:
         return torch.cat([forward(layout(x)).flatten(0, -2) for layout in layouts])
 
     def measure_kernel_error(x: Tensor) -> float:

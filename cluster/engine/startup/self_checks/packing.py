@@ -24,13 +24,13 @@ from torch import Tensor
 from cluster.engine.batch.packing import pack
 from cluster.engine.device.out_of_memory import is_out_of_memory, run_if_it_fits
 from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.plan import Plan
 from cluster.engine.forward.rope_scaling import find_rope_switch_length
-from cluster.engine.kernels.attention import IMPLEMENTATION, AttentionFn, LayerAttention
+from cluster.engine.kernels.attention import AttentionFn, LayerAttention
 from cluster.engine.kernels.recurrence.delta_rules import use_torch_rule
 from cluster.engine.kernels.recurrence.layers import list_recurrent_layers
 from cluster.engine.kernels.transformers_attention import select_exact_attention, set_attention
-from cluster.engine.startup.self_checks.default_attention import select_transformers_attention
 from cluster.engine.startup.self_checks.reduced_model import (
     copy_to_float32,
     count_running_layers,
@@ -48,6 +48,7 @@ from cluster.engine.startup.self_checks.trials import (
     summarize_error,
 )
 from cluster.engine.weights.fp8 import find_fp8_layers
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.errors import ModelRefused, RewardError
 from cluster.types import Encoding
 
@@ -58,51 +59,23 @@ TRIAL_BUCKET_SIZES = (128,)
 
 
 @disable_tf32()
-def select_forward_mode(model: PackedRewardModel, max_tokens: int) -> None:
-    """Check that `model` gives Transformers' results when conversations are packed in one batch.
-
-    If it does not, warn and switch it to the Transformers forward pass, one conversation at a time.
-
-    Args:
-        max_tokens: The length of the longest conversation that the model will receive.
-
-    Raises:
-        ModelRefused: Even the Transformers forward pass fails.
-    """
-    if model.numerics == "reference":
-        require_transformers_forward(model, max_tokens)
-        stop_packing(model, max_tokens)
-    elif reason := check_packing(model, max_tokens):
-        stop_packing(model, max_tokens, reason)
-
-
-@disable_tf32()
-def require_transformers_forward(model: PackedRewardModel, max_tokens: int) -> None:
+def require_transformers_forward(model: LoadedModel, max_tokens: int) -> None:
     """Raise ModelRefused if the model's Transformers forward pass fails."""
     chats = build_trial_chats(model.module.config, max_tokens)
-    if _build_float32_copy(model, chats) is None:
+    if _copy_with_truth(model, chats) is None:
         set_attention(model.module, model.transformers_attention)
         _require_outputs(model.module, chats)
 
 
-def stop_packing(model: PackedRewardModel, max_tokens: int, reason: str = "") -> None:
-    """Switch `model` to the Transformers forward pass, with attention that agrees with `eager`."""
-    model.transformers_attention = select_transformers_attention(
-        model.module, model.transformers_attention, max_tokens
-    )
-    model.use_transformers_forward(reason)
-
-
 @disable_tf32()
-def check_packing(model: PackedRewardModel, max_tokens: int) -> str | None:
-    """Return why `model` cannot score conversations packed into one batch, or None if it can.
-
-    The model is not changed.
+def check_packing(forward: PackedForward, max_tokens: int) -> str | None:
+    """Return why `forward` cannot score conversations packed into one batch, or None if it can.
 
     Raises:
         ModelRefused: The Transformers forward pass fails, or its reward is not the linear head
             applied to the last hidden state.
     """
+    model = forward.model
     module = model.module
     switch = find_rope_switch_length(module.config)
     if switch is not None and max_tokens > switch:
@@ -110,22 +83,32 @@ def check_packing(model: PackedRewardModel, max_tokens: int) -> str | None:
             f"the model's RoPE scaling depends on the longest chat of a batch beyond {switch} "
             f"tokens; set max_tokens to at most {switch} to allow packing"
         )
-    n_prompt = SCAN_PROMPT_TOKENS if model.scan else PROMPT_TOKENS
+    n_prompt = SCAN_PROMPT_TOKENS if forward.plan.scan else PROMPT_TOKENS
     chats = build_trial_chats(module.config, max_tokens, n_prompt)
-    reason = run_if_it_fits(_compare_in_float32, model, chats)
-    if reason or (reason is not None and not is_half_only(model)):
+    reason = run_if_it_fits(_compare_in_float32, forward, chats)
+    if reason or (reason is not None and not is_half_only(forward)):
         return reason or None
     set_attention(module, model.transformers_attention)
-    with use_torch_rule(model.recurrent_layers if model.scan else ()):
+    with use_torch_rule(model.recurrent_layers if forward.plan.scan else ()):
         truth = _require_outputs(module, chats)
-    set_attention(module, IMPLEMENTATION)
-    return describe_difference(model, truth, chats)
+    return describe_difference(forward, truth, chats)
 
 
-def _compare_in_float32(model: PackedRewardModel, chats: Sequence[Encoding]) -> str | None:
+def _compare_in_float32(forward: PackedForward, chats: Sequence[Encoding]) -> str | None:
     """Return how a float32 copy differs when packed, "" if it does not, or None without a copy."""
-    float32_copy = _build_float32_copy(model, chats)
-    return None if float32_copy is None else describe_difference(*float32_copy, chats) or ""
+    found = _copy_with_truth(forward.model, chats)
+    if found is None:
+        return None
+    float32_copy, truth = found
+    plan = forward.plan
+    trial_plan = Plan(
+        "eager" if is_half_only(forward) else plan.attention,
+        plan.numerics,
+        scan="torch" if plan.scan == "fla" else plan.scan,
+        row_sizes=TRIAL_BUCKET_SIZES,
+    )
+    trial = PackedForward(LoadedModel.of(float32_copy), trial_plan)
+    return describe_difference(trial, truth, chats) or ""
 
 
 def _require_outputs(module: Any, chats: Sequence[Encoding]) -> ReferenceOutputs:
@@ -146,7 +129,7 @@ def _require_outputs(module: Any, chats: Sequence[Encoding]) -> ReferenceOutputs
 
 @torch.inference_mode()
 def describe_difference(
-    model: PackedRewardModel, truth: ReferenceOutputs, chats: Sequence[Encoding]
+    forward: PackedForward, truth: ReferenceOutputs, chats: Sequence[Encoding]
 ) -> str | None:
     """Run `chats` as one packed batch, and compare the outputs with Transformers' `truth`.
 
@@ -162,13 +145,14 @@ def describe_difference(
 
         return run
 
-    batch = pack(chats, model.numerics, MIN_SHARED_TOKENS)
+    model = forward.model
+    batch = pack(chats, min_shared_tokens=MIN_SHARED_TOKENS)
     try:
-        hidden_ND = run_if_it_fits(model.compute_pooled, batch, None, count_calls)
+        hidden_ND = run_if_it_fits(forward.compute_pooled, batch, None, count_calls)
         if hidden_ND is None:  # Another process may have held the memory for a moment.
             calls.clear()
-            hidden_ND = model.compute_pooled(batch, None, count_calls)
-        rewards_N = model.apply_head(hidden_ND)
+            hidden_ND = forward.compute_pooled(batch, None, count_calls)
+        rewards_N = forward.apply_head(hidden_ND)
     except RewardError as error:
         return str(error)
     except Exception as error:  # Whatever the cause, the model cannot be packed.
@@ -193,10 +177,10 @@ def describe_difference(
     return None
 
 
-def _build_float32_copy(
-    model: PackedRewardModel, chats: Sequence[Encoding]
-) -> tuple[PackedRewardModel, ReferenceOutputs] | None:
-    """Return a float32 copy of `model`, and that copy's plain Transformers outputs for `chats`.
+def _copy_with_truth(
+    model: LoadedModel, chats: Sequence[Encoding]
+) -> tuple[Any, ReferenceOutputs] | None:
+    """Return a float32 copy of the module, and that copy's plain Transformers outputs for `chats`.
 
     The result is None if the copy cannot be built or run.
     """
@@ -205,9 +189,7 @@ def _build_float32_copy(
         exact = select_exact_attention(float32_copy.config, model.transformers_attention)
         set_attention(float32_copy, exact)
         with use_torch_rule(list_recurrent_layers(float32_copy)):
-            truth = run_transformers_forward(float32_copy, chats)
-        attention = "eager" if is_half_only(model) else model.attention
-        trial = PackedRewardModel(float32_copy, model.numerics, attention=attention)
+            return float32_copy, run_transformers_forward(float32_copy, chats)
     except ModelRefused:
         raise
     except Exception as error:  # The model itself is checked instead.
@@ -218,12 +200,3 @@ def _build_float32_copy(
             error,
         )
         return None
-    trial.scan = "torch" if model.scan == "fla" else model.scan
-    trial.row_sizes = TRIAL_BUCKET_SIZES
-    return trial, truth
-
-
-@torch.inference_mode()
-def run_trial(model: PackedRewardModel, max_tokens: int) -> None:
-    """Run one small batch, and raise whatever its forward pass raises."""
-    model.compute_pooled(pack(build_trial_chats(model.module.config, max_tokens), model.numerics))

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from cluster.engine.batch.packing import pack
 from cluster.engine.device.out_of_memory import NO_MEMORY_TO_CHECK, is_out_of_memory, run_if_it_fits
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.forward.prefix_cache import Layout, PrefixCache, count_bytes_per_token
 from cluster.engine.kernels.attention import AttentionFn, LayerAttention
 from cluster.engine.startup.self_checks.reduced_model import count_trial_layers, limit_layers
@@ -32,6 +32,7 @@ from cluster.engine.startup.self_checks.trials import (
     summarize_error,
 )
 from cluster.engine.weights.fp8 import disable_input_rounding
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.types import Encoding
 
 PROMPT_TOKENS = 64
@@ -41,18 +42,17 @@ many tokens."""
 RESPONSE_TOKENS = 8
 
 
-def check_prefix_cache(model: PackedRewardModel, layout: Layout, max_tokens: int) -> str | None:
-    """Return why `model` cannot use a prefix cache with `layout`, or None if it can."""
+def check_prefix_cache(forward: PackedForward, layout: Layout, max_tokens: int) -> str | None:
+    """Return why `forward` cannot use a prefix cache with `layout`, or None if it can."""
+    model = forward.model
     try:
         with (
-            nullcontext()
-            if model.numerics == "invariant"
-            else disable_input_rounding(model.module),
+            nullcontext() if forward.plan.is_invariant else disable_input_rounding(model.module),
             limit_layers(model.module) if _can_check_on_two_layers(model) else nullcontext(),
         ):
-            reason = run_if_it_fits(_describe_difference, model, layout, max_tokens)
+            reason = run_if_it_fits(_describe_difference, forward, layout, max_tokens)
             if reason is None:  # Another process may have held the memory for a moment.
-                reason = _describe_difference(model, layout, max_tokens)
+                reason = _describe_difference(forward, layout, max_tokens)
     except Exception as error:  # Compilers and drivers raise many types.
         if is_out_of_memory(error):
             return NO_MEMORY_TO_CHECK
@@ -60,34 +60,32 @@ def check_prefix_cache(model: PackedRewardModel, layout: Layout, max_tokens: int
     return reason or None
 
 
-def _describe_difference(model: PackedRewardModel, layout: Layout, max_tokens: int) -> str:
+def _describe_difference(forward: PackedForward, layout: Layout, max_tokens: int) -> str:
     """Return how a hit differs from a miss, or "" if it does not."""
-    first, second = _build_responses(model.module.config, max_tokens)
+    first, second = _build_responses(forward.model.module.config, max_tokens)
     n_bytes = (first.n_tokens + RESPONSE_TOKENS) * count_bytes_per_token(layout)
     cache = PrefixCache(n_bytes, layout)
-    miss_RD, _ = _run(model, PrefixCache(0), second)
-    _, stored = _run(model, cache, first)
-    hit_RD, loaded = _run(model, cache, second)
+    miss_RD, _ = _run(forward, PrefixCache(0), second)
+    _, stored = _run(forward, cache, first)
+    hit_RD, loaded = _run(forward, cache, second)
     if cache.stats.hit_tokens != second.prompt_len:
         return "a prompt was not found in the cache after it had been stored"
     if not are_equal(loaded, stored):
         return "a cache hit did not return the keys and values that had been stored"
-    if model.numerics == "invariant":
+    if forward.plan.is_invariant:
         differs = not torch.equal(hit_RD, miss_RD)
     else:
-        differs = differ_beyond_rounding(hit_RD, miss_RD, model.dtype)
+        differs = differ_beyond_rounding(hit_RD, miss_RD, forward.model.dtype)
     return "a cache hit did not reproduce the hidden states of a cache miss" if differs else ""
 
 
-def _run(
-    model: PackedRewardModel, cache: PrefixCache, chat: Encoding
-) -> tuple[Tensor, list[Tensor]]:
+def _run(forward: PackedForward, cache: PrefixCache, chat: Encoding) -> tuple[Tensor, list[Tensor]]:
     """Return the response's hidden states, and the prompt's keys and values in each layer.
 
     Those come from the cache after a hit, and from the layers otherwise.
     """
     n_prompt = chat.prompt_len
-    batch = pack([chat], model.numerics, cached=[cache.match(chat.input_ids[:n_prompt])])
+    batch = pack([chat], cached=[cache.match(chat.input_ids[:n_prompt])])
     rows_R = batch.find_rows(0, np.arange(n_prompt, chat.n_tokens))
     prompt_states: list[Tensor] = []
 
@@ -95,7 +93,7 @@ def _run(
         def run(query: Tensor, key: Tensor, value: Tensor, layer: LayerAttention) -> Tensor:
             out = attend(query, key, value, layer)
             if batch.n_cached:
-                prompt_states.append(forward.read(layer.layer))
+                prompt_states.append(access.read(layer.layer))
             else:
                 parts = [states[:, :n_prompt].transpose(0, 1).flatten(1) for states in (key, value)]
                 prompt_states.append(torch.cat(parts, 1))
@@ -103,8 +101,8 @@ def _run(
 
         return run
 
-    with cache.use(batch, [chat]) as forward, torch.inference_mode():
-        hidden_RD = model.compute_pooled(replace(batch, last_token_N=rows_R), forward, record)
+    with cache.use(batch, [chat]) as access, torch.inference_mode():
+        hidden_RD = forward.compute_pooled(replace(batch, last_token_N=rows_R), access, record)
     return hidden_RD, prompt_states
 
 
@@ -124,7 +122,7 @@ def _build_responses(config: Any, max_tokens: int) -> tuple[Encoding, Encoding]:
     return first, second
 
 
-def _can_check_on_two_layers(model: PackedRewardModel) -> bool:
+def _can_check_on_two_layers(model: LoadedModel) -> bool:
     """Return whether the self-check can save time by running only two layers.
 
     This holds on a CPU if the first two layers include every layer type of the model, and no layer

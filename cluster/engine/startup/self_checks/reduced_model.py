@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from cluster.checkpoint.formats import TOWERS, get_text_model
 from cluster.engine.forward.llama_layers import list_kernel_choices
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.kernels.attention import GPU_KERNELS
 from cluster.engine.weights.layer_list import count_layers, locate_layers
 from cluster.engine.weights.merged_linear import PiecewiseUpcastLinear
@@ -137,12 +137,12 @@ def _convert_parameters(module: nn.Module, known: dict[int, Any]) -> dict[int, A
     return memo
 
 
-def is_half_only(model: PackedRewardModel) -> bool:
+def is_half_only(forward: PackedForward) -> bool:
     """Return whether the attention backend may support only 16-bit floats.
 
     A float32 copy of the model must then use the `eager` backend.
     """
-    return model.device.type == "cuda" or model.attention in GPU_KERNELS
+    return forward.model.device.type == "cuda" or forward.plan.attention in GPU_KERNELS
 
 
 def count_running_layers(module: Any) -> int:

@@ -15,7 +15,8 @@ from torch import Tensor
 from torch.nn.functional import pad, rms_norm, silu, softplus
 
 from cluster.engine.batch.packing import pack
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.device.out_of_memory import is_out_of_memory
+from cluster.engine.forward.packed import PackedForward
 from cluster.engine.kernels.attention import Recurrence
 from cluster.engine.kernels.recurrence import ScanName
 from cluster.engine.kernels.recurrence.delta_rules import run_torch_rule
@@ -26,7 +27,9 @@ from cluster.engine.startup.self_checks.trials import (
     build_trial_chats,
     disable_tf32,
     measure_relative_error,
+    summarize_error,
 )
+from cluster.engine.weights.loaded_model import LoadedModel
 
 TOLERANCE = {torch.float32: 2.0**-14, torch.float16: 2.0**-6, torch.bfloat16: 2.0**-5}
 """By dtype, the largest relative error of a token's output."""
@@ -34,10 +37,22 @@ STEP_BIAS = -6.0
 """With this bias and a rate of 1, a head remembers for a few hundred tokens."""
 
 
+def check_scan(forward: PackedForward) -> str | None:
+    """Return why the plan's scan is wrong for the model's recurrent layers, or None."""
+    assert forward.plan.scan is not None
+    try:
+        if _is_accurate(forward.model, forward.plan.scan):
+            return None
+    except Exception as error:  # Compilers and optional kernel packages raise many types.
+        if is_out_of_memory(error):
+            raise
+        return summarize_error(error)
+    return "its output differs from Transformers'"
+
+
 @disable_tf32()
 @torch.inference_mode()
-def is_scan_accurate(model: PackedRewardModel, name: ScanName) -> bool:
-    """Return whether the scan `name` is right for the shapes of the model's recurrent layers."""
+def _is_accurate(model: LoadedModel, name: ScanName) -> bool:
     chats = build_trial_chats(model.module.config, 2 * SCAN_PROMPT_TOKENS, SCAN_PROMPT_TOKENS)
     batch = pack(chats, "fast", MIN_SHARED_TOKENS)
     generator = torch.Generator().manual_seed(0)

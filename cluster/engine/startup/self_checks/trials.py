@@ -14,10 +14,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from cluster.engine.device.out_of_memory import NO_MEMORY_TO_CHECK, is_out_of_memory
 from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
-from cluster.engine.forward.model import find_compute_weight
 from cluster.engine.kernels.transformers_attention import disable_cudnn_attention
 from cluster.engine.weights.head_layers import RewardHead
+from cluster.engine.weights.loaded_model import find_compute_weight
 from cluster.errors import ModelRefused
 from cluster.types import Encoding
 
@@ -163,3 +164,8 @@ def are_equal(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
 def summarize_error(error: Exception) -> str:
     """Return the type and the first line of `error`."""
     return f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
+
+
+def explain_error(error: Exception) -> str:
+    """Return the reason to report for a self-check that raised `error`."""
+    return NO_MEMORY_TO_CHECK if is_out_of_memory(error) else summarize_error(error)

@@ -11,16 +11,20 @@ from support.varlen import emulated
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from cluster.engine.forward.model import PackedRewardModel
+from cluster.engine.forward import compiled, llama_layers
+from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.plan import Plan
 from cluster.engine.invariance import probing
 from cluster.engine.kernels import gpu
 from cluster.engine.kernels.attention import LayerAttention, varlen
-from cluster.engine.startup import execution_plan
+from cluster.engine.startup import batching_choice, layer_choice, planning
 from cluster.engine.startup.attention_choice import select_for_ranks
-from cluster.engine.startup.self_checks import fused_layers
+from cluster.engine.startup.record import Startup
 from cluster.engine.startup.self_checks.attention_kernel import AttentionCall
+from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.errors import ModelRefused
 from cluster.lab.bench import models
+from cluster.lab.bench.plans import build_alternatives
 
 VARLEN = {"attention": "varlen", "compute": "model", "head_dtype": "float32"}
 TREE = VARLEN | {"attention": "tree", "layers": "model"}
@@ -60,6 +64,27 @@ def test_the_default_plan_is_reported():
     assert info.execution_plan.startswith("fused ")
     assert info.execution_plan.endswith(" layers, tiled attention, prefix sharing")
     assert not info.fallbacks
+
+
+def test_each_self_check_reports_its_seconds():
+    check_s = load_engine("tiny", device="cpu").check_s
+    assert check_s.keys() >= {"packing", "fused layers", "batch invariance", "prefix cache"}
+
+
+def test_plans_take_turns_on_one_model_and_stay_batch_invariant(load, random_checkpoint):
+    engine = load_engine(random_checkpoint, head_dtype="float32")
+    others = dict(build_alternatives(engine))
+    for _ in range(2):
+        for same, settings in (
+            (others["Transformers layers"], {"layers": "model"}),
+            (engine, {}),
+            (others["eager attention"], {"attention": "eager"}),
+        ):
+            own_load = load(head_dtype="float32", **settings)
+            assert same.model is engine.model
+            assert same.info.execution_plan == own_load.info.execution_plan
+            assert rewards(same, CHATS) == pytest.approx(rewards(own_load, CHATS), abs=BF16_BOUND)
+            assert rewards(same, CHATS) == alone(same, CHATS)
 
 
 class Tf32(TorchFunctionMode):
@@ -105,7 +130,8 @@ def test_a_failing_attention_kernel_falls_back_to_eager(check, use_kernel):
 def test_a_log_sum_exp_in_another_base_falls_back_to_eager(use_kernel, factor, backend):
     use_kernel(lambda out, *_: (out[0], out[1] * factor))
     calls = [AttentionCall(LayerAttention(1.0, sinks_H=torch.zeros(4)), 4, 2, 32)]
-    assert select_for_ranks("varlen", calls, torch.device("cpu"), torch.bfloat16)[0] == backend
+    cpu = torch.device("cpu")
+    assert select_for_ranks("varlen", calls, cpu, torch.bfloat16, Startup("", 128)) == backend
 
 
 def test_a_tree_kernel_that_does_not_compile_falls_back_to_varlen(check, varlen_calls, monkeypatch):
@@ -188,31 +214,31 @@ def test_soft_capping_runs_in_tree_or_is_reported(tmp_path, settings, backend, f
 def test_gpu_matmul_sizes_are_compared_with_a_fixed_size_and_drops_are_reported(
     monkeypatch, is_other_kernel, token_budget, smallest, largest, fallback
 ):
-    model = PackedRewardModel(models.build("small", torch.device("meta")), "invariant")
+    model = LoadedModel.of(models.build("small", torch.device("meta")))
     monkeypatch.setattr(probing, "_apply", lambda _, __, n: torch.full((n, 1), is_other_kernel(n)))
     monkeypatch.setattr(torch, "Generator", Mock(return_value=torch.Generator()))
-    execution_plan.configure_layers(model, token_budget, "model")
-    assert model.row_sizes[0] == smallest
-    assert model.row_sizes[-1] == largest
-    assert fallback in model.fallbacks[-1] if fallback else not model.fallbacks
+    startup = Startup.of(model, token_budget)
+    forward = PackedForward(model, Plan(numerics="invariant"))
+    sizes = batching_choice.select_row_sizes(forward, startup, token_budget).plan.row_sizes
+    assert sizes[0] == smallest
+    assert sizes[-1] == largest
+    assert fallback in startup.fallbacks[-1] if fallback else not startup.fallbacks
 
 
 def test_a_lasting_lack_of_memory_is_not_a_failed_self_check(random_checkpoint, monkeypatch):
-    monkeypatch.setattr(
-        PackedRewardModel, "compute_pooled", Mock(side_effect=torch.OutOfMemoryError)
-    )
+    monkeypatch.setattr(PackedForward, "compute_pooled", Mock(side_effect=torch.OutOfMemoryError))
     with pytest.raises(ModelRefused, match="ran out of memory while model"):
         load_engine(random_checkpoint)
 
 
 def test_kernels_that_cannot_be_built_fall_back_to_plain_torch(check, monkeypatch):
-    def build(module, kernels, original=fused_layers.build_fused_layers):
+    def load_kernels(kernels, *others, original=llama_layers.load_kernels):
         if kernels != "torch":
             raise RuntimeError("Failed to find C compiler")
-        return original(module, kernels)
+        return original(kernels, *others)
 
-    monkeypatch.setattr(fused_layers, "build_fused_layers", build)
-    monkeypatch.setattr(execution_plan, "list_kernel_choices", lambda _: ["triton", "torch"])
+    monkeypatch.setattr(llama_layers, "load_kernels", load_kernels)
+    monkeypatch.setattr(layer_choice, "list_kernel_choices", lambda _: ["triton", "torch"])
     info = check().info
     assert info.execution_plan.startswith("fused torch layers")
     assert "Failed to find C compiler" in info.fallbacks[0]
@@ -221,10 +247,7 @@ def test_kernels_that_cannot_be_built_fall_back_to_plain_torch(check, monkeypatc
 @pytest.mark.thorough
 def test_a_compiler_error_leaves_the_layers_uncompiled(check, monkeypatch):
     broken = Mock(side_effect=OSError("no linker"), __name__="broken")
-    compile_layers = execution_plan.compile_layers
-    monkeypatch.setattr(
-        execution_plan, "compile_layers", lambda module: compile_layers(module, broken)
-    )
+    monkeypatch.setattr(compiled, "BACKEND", broken)
     info = check(layers="compiled").info
     torch.compiler.reset()
     assert info.execution_plan.startswith("Transformers layers")
@@ -232,13 +255,13 @@ def test_a_compiler_error_leaves_the_layers_uncompiled(check, monkeypatch):
 
 
 def test_out_of_memory_in_the_size_probe_limits_the_forward_pass(check, monkeypatch):
-    def probe(module, largest, *args, original=execution_plan.find_invariant_sizes_lazily):
+    def probe(module, largest, *args, original=batching_choice.find_invariant_sizes_lazily):
         if largest > 2048:
             raise torch.OutOfMemoryError
         return original(module, largest, *args)
 
-    monkeypatch.setattr(execution_plan, "find_invariant_sizes_lazily", probe)
-    monkeypatch.setattr(execution_plan, "largest_forward", lambda *_: 8192)
+    monkeypatch.setattr(batching_choice, "find_invariant_sizes_lazily", probe)
+    monkeypatch.setattr(planning, "largest_forward", lambda *_: 8192)
     info = check().info
     assert info.forward == "packed"
     assert "about 2048 tokens" in info.fallbacks[0]
@@ -249,11 +272,11 @@ def test_out_of_memory_in_the_size_probe_limits_the_forward_pass(check, monkeypa
 def test_a_transient_out_of_memory_error_does_not_disable_packing(check, monkeypatch, failing_call):
     calls = []
 
-    def compute_pooled(*args, original=PackedRewardModel.compute_pooled, **options):
+    def compute_pooled(*args, original=PackedForward.compute_pooled, **options):
         calls.append(None)
         if len(calls) == failing_call + 1:
             raise torch.OutOfMemoryError
         return original(*args, **options)
 
-    monkeypatch.setattr(PackedRewardModel, "compute_pooled", compute_pooled)
+    monkeypatch.setattr(PackedForward, "compute_pooled", compute_pooled)
     assert check().info.forward == "packed"
