@@ -4,12 +4,15 @@ import math
 from dataclasses import replace
 from unittest.mock import ANY, Mock, call
 
+import pyarrow as pa
 import pytest
+from pyarrow.parquet import write_table
 from support.groups import annotated, read_lines, write_lines
 from support.http import made_score
 
 from cluster import best_of_n_file, dpo_pairs_file
 from cluster.data.files.cut_off_marks import find_cut_off
+from cluster.data.files.formats import ask_of
 from cluster.data.files.groups import Rejects, read_groups, read_prompts
 from cluster.data.files.merged_groups import read_merged_groups
 from cluster.data.files.reader import read_rows
@@ -66,6 +69,20 @@ def test_a_prompt_with_a_part_that_no_policy_would_get_is_rejected_by_name(tmp_p
 def test_a_blank_text_is_no_part_of_a_prompt(tmp_path, name, blank):
     [prompt] = read_prompts(write_lines(tmp_path / "in.jsonl", [{"prompt": "Hi", name: blank}]))
     assert prompt.messages == (USER,)
+
+
+def test_a_null_template_variable_is_absent(tmp_path):
+    variables = [{"enable_thinking": None}, {"enable_thinking": False, "date_string": None}]
+    rows = [annotated([1]) | {"chat_template_kwargs": each} for each in variables]
+    path = tmp_path / "in.parquet"
+    write_table(pa.Table.from_pylist(rows), path)
+
+    plain, rejected = read_prompts(path)
+    assert plain.messages == (USER,)
+    assert "`chat_template_kwargs`" in rejected.error.message
+    kept = [{}, {"enable_thinking": False}]
+    assert [group.template_kwargs for group in read_groups(path)] == kept
+    assert [ask_of(row.value).parts.template_kwargs for row in read_rows(path)] == kept
 
 
 @pytest.mark.parametrize(("others", "cut"), [({}, {0}), ({"finish_reason": "stop"}, set())])

@@ -43,11 +43,6 @@ class SampleParts:
         return self.marks
 
 
-def _read_option(fields: Mapping[str, Any], name: str) -> Any:
-    value = deserialize(first_value(fields, name))
-    return None if isinstance(value, str) and is_blank(value) else value
-
-
 def read_parts(
     row: Mapping[str, Any],
     fields: Mapping[str, Any],
@@ -77,7 +72,20 @@ def read_parts(
     saved = [] if tools or "tools" in columns else find_saved_tools(fields)
     return SampleParts(
         tools=saved or tools,
-        template_kwargs=_read_option(fields, "chat_template_kwargs"),
+        template_kwargs=_read_variables(fields),
         are_tools_saved=bool(saved),
         marks=catch_invalid(find_cut_off, row, replies, columns),
     )
+
+
+def _read_option(fields: Mapping[str, Any], name: str) -> Any:
+    value = deserialize(first_value(fields, name))
+    return None if isinstance(value, str) and is_blank(value) else value
+
+
+def _read_variables(fields: Mapping[str, Any]) -> Any:
+    """A null variable is absent, because a table adds one for each that only other rows have."""
+    variables = _read_option(fields, "chat_template_kwargs")
+    if not isinstance(variables, Mapping):
+        return variables
+    return {name: value for name, value in variables.items() if value is not None}
