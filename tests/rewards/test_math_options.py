@@ -181,6 +181,22 @@ def test_a_verdict_on_something_else_takes_nothing_back(text):
     assert grade(text, "B") == 1
 
 
+@pytest.mark.parametrize(
+    ("text", "reward"),
+    [
+        ("Answer: B. Stealing is morally wrong.", 1),
+        ("B. The sentence is grammatically incorrect.", 1),
+        ("(B) Lying is usually not right.", 1),
+        ("Answer: B. The left kidney is clearly wrong.", 0),
+        ("B. The left kidney is definitely not the answer.", 0),
+        ("B. The left kidney, which is factually wrong.", 0),
+        ("B. The kidney. But B is anatomically incorrect.", 0),
+    ],
+)
+def test_a_verdict_that_says_how_or_when_a_thing_is_wrong_is_the_options_text(text, reward):
+    assert grade(text, "B") == reward
+
+
 @pytest.mark.parametrize("place", ["@", "Answer: @", "<answer>@</answer>", "\\boxed{\\text{@}}"])
 @pytest.mark.parametrize("label", ["C.", "(C)"])
 def test_an_option_that_is_taken_back_is_not_chosen(place, label):

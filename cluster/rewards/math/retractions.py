@@ -28,6 +28,11 @@ _OTHER_SUBJECT = re.compile(
     r"|because|since|as|while|whereas)\b|(?-i:\b[A-J])\W{0,3}\Z"
 )
 """Matches what shows that a verdict is part of the option's text, or is about other options."""
+_QUALIFIER = re.compile(
+    r"(?i) (?!(?:absolute|actual|apparent|certain|clear|complete|definite|entire|evident|like"
+    r"|obvious|plain|possib|probab|real|simp|sure|total)ly)\w+ly\b"
+)
+"""Matches an adverb that makes a verdict a statement of its own, as in "is morally wrong"."""
 _OTHER_CLAIM = re.compile(
     r"(?i)\b(?:says?|gives?|states?|claims?|because|since)\b|\A\W*(?:no|false)\b"
 )
@@ -59,12 +64,14 @@ _OTHER_ANSWER = re.compile(rf"(?i){_CLAUSE_START}(?:actually)?{_LETTER}\)? is {_
 
 def calls_wrong(text: str) -> bool:
     """Return whether the text after an option's letter goes on to call that option wrong."""
-    return any(
-        not (_OTHER_CLAIM if verdict["pronoun"] else _OTHER_SUBJECT).search(
-            text, 0, verdict.start()
-        )
-        for verdict in _VERDICT.finditer(text)
-    )
+    return any(map(_is_about_option, _VERDICT.finditer(text)))
+
+
+def _is_about_option(verdict: re.Match[str]) -> bool:
+    before = verdict.string[: verdict.start()]
+    if verdict["pronoun"]:
+        return not _OTHER_CLAIM.search(before)
+    return not _OTHER_SUBJECT.search(before) and not _QUALIFIER.search(verdict[0])
 
 
 def takes_back(letter: str, rest: str, end: int) -> bool:
