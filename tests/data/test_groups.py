@@ -85,7 +85,18 @@ def test_a_null_template_variable_is_absent(tmp_path):
     assert [ask_of(row.value).parts.template_kwargs for row in read_rows(path)] == kept
 
 
-@pytest.mark.parametrize(("others", "cut"), [({}, {0}), ({"finish_reason": "stop"}, set())])
+@pytest.mark.parametrize(
+    ("others", "cut"),
+    [
+        ({}, {0}),
+        ({"finish_reason": None}, {0}),
+        ({"stop_reason": "max_turns"}, {0}),
+        ({"finish_reason": "stop"}, set()),
+        ({"finishReason": "stop"}, set()),
+        ({"finish_reasons": ["stop"]}, set()),
+        ({"done_reason": "stop"}, set()),
+    ],
+)
 def test_a_finish_reason_overrules_a_column_named_truncated(others, cut):
     assert find_cut_off({"truncated": True} | others, ["Hello"], {}) == cut
 

@@ -11,15 +11,18 @@ from typing import Any
 
 from cluster.data.cut_off_turn import make_cut_off_turn
 from cluster.data.fields import normalize_name
-from cluster.data.files.columns import FINISH_REASON, Columns
+from cluster.data.files.columns import FINISH_REASON, Columns, is_blank
 from cluster.data.response import CUT_OFF_REASONS
 from cluster.data.serialized import deserialize
 from cluster.errors import InvalidInput
 
 _REASONS = (*CUT_OFF_REASONS, "max_tokens", "max_output_tokens", "truncated")
 _TRUE = ("true", "1", "1.0")
+_REASON_NAMES = ("finish_reason", "finish_reasons", "done_reason")
+"""vLLM's `stop_reason` is not among them, because it is null for a response that was cut off."""
 _MARKS = {
-    **dict.fromkeys(("finish_reason", "finish_reasons", "stop_reason", "done_reason"), _REASONS),
+    **dict.fromkeys(_REASON_NAMES, _REASONS),
+    "stop_reason": _REASONS,
     "incomplete_details": _REASONS,
     "status": ("truncated",),
     "is_truncated": _TRUE,
@@ -43,7 +46,7 @@ def find_cut_off(row: Mapping[str, Any], replies: Sequence[Any], columns: Column
         return found | _read_column(cell, named, (*_REASONS, *_TRUE), len(replies))
     found.update(i for i, turn in enumerate(last_turns) if _has_mark(turn))
     ignored = {normalize_name(name) for name, source in columns.items() if not source}
-    if row.get(FINISH_REASON):  # It is about the response. `truncated` may be about the prompt.
+    if _states_reason(row):  # It is about the response. `truncated` may be about the prompt.
         ignored.add("truncated")
     for key, cell in row.items():
         name = normalize_name(key)
@@ -69,6 +72,12 @@ def with_marks(
             reason = CUT_OFF_REASONS[0]
         marked.append(own if reason is given else {**own, FINISH_REASON: reason})
     return marked
+
+
+def _states_reason(row: Mapping[str, Any]) -> bool:
+    return any(
+        normalize_name(key) in _REASON_NAMES and not is_blank(cell) for key, cell in row.items()
+    )
 
 
 def _read_column(cell: Any, key: str, marks: Collection[str], n_responses: int) -> set[int]:
