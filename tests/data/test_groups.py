@@ -9,6 +9,8 @@ import pytest
 from pyarrow.parquet import write_table
 from support.groups import annotated, read_lines, write_lines
 from support.http import made_score
+from support.public_templates import sources, tools
+from transformers.utils.chat_template_utils import render_jinja_template
 
 from cluster import best_of_n_file, dpo_pairs_file
 from cluster.data.files.cut_off_marks import find_cut_off
@@ -69,6 +71,22 @@ def test_a_prompt_with_a_part_that_no_policy_would_get_is_rejected_by_name(tmp_p
 def test_a_blank_text_is_no_part_of_a_prompt(tmp_path, name, blank):
     [prompt] = read_prompts(write_lines(tmp_path / "in.jsonl", [{"prompt": "Hi", name: blank}]))
     assert prompt.messages == (USER,)
+
+
+@pytest.mark.parametrize("is_rendered", [False, True])
+def test_a_templated_prompt_defines_its_tools_once(tmp_path, is_rendered):
+    def render(chat, tools):
+        [text], _ = render_jinja_template(
+            [list(chat)], tools, chat_template=sources()["qwen2_5"], add_generation_prompt=True
+        )
+        return text
+
+    prompt = render([USER], tools() if is_rendered else None)
+    path = write_lines(tmp_path / "in.jsonl", [annotated([1], prompt=prompt) | {"tools": tools()}])
+
+    [group] = read_groups(path)
+
+    assert render(group.prompt, group.tools) == render([USER], tools())
 
 
 def test_a_null_template_variable_is_absent(tmp_path):
