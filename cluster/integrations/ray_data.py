@@ -107,9 +107,9 @@ def _get_reward_or_null(result: Score | RewardError) -> float | None:
     """Return the reward, or None if only this row failed. Raise errors that affect all rows."""
     if isinstance(result, Score):
         return result.reward
-    affects_all_rows = isinstance(result, IncompleteInput | UnknownAdapter)
-    affects_all_rows &= not result.sample_fault
-    if affects_all_rows or not isinstance(result, InvalidInput | NotFinite | ScoringFailed):
+    if isinstance(result, IncompleteInput | UnknownAdapter) and not result.sample_fault:
+        raise result
+    if not isinstance(result, InvalidInput | NotFinite | ScoringFailed):
         raise result
     return None
 

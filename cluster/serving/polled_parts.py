@@ -30,7 +30,8 @@ class PolledParts:
 
     async def collect_parts(self, method: str, message: bytes, token: str) -> list[bytes]:
         """Return all that `method` yields for `message`. Until then, `poll_parts` finds it."""
-        response = self._responses[token] = _Response()
+        response = _Response()
+        self._responses[token] = response
         try:
             async with aclosing(getattr(self, method)(message)) as parts:
                 async for part in parts:

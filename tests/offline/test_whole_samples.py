@@ -82,9 +82,10 @@ def draw_row(rng, parts):
 @pytest.mark.parametrize(
     ("scoring", "seed"),
     [
+        ("score in.jsonl --out", 0),
         *(
-            pytest.param("score in.jsonl --out", seed, marks=[pytest.mark.slow] * bool(seed))
-            for seed in range(len(FORMATS))
+            pytest.param("score in.jsonl --out", seed, marks=pytest.mark.slow)
+            for seed in range(1, len(FORMATS))
         ),
         pytest.param("annotate in.jsonl", 0, marks=[pytest.mark.ray, pytest.mark.slow]),
     ],

@@ -65,7 +65,8 @@ def with_marks(
     """Return the fields of a row's responses, each with the `finish_reason` that rules read."""
     marked = []
     for i, own in enumerate(fields):
-        given = reason = own.get(FINISH_REASON)
+        given = own.get(FINISH_REASON)
+        reason = given
         if isinstance(given, list) and len(given) == len(fields):
             reason = given[i]
         if i in cut_off and reason not in CUT_OFF_REASONS:

@@ -78,9 +78,8 @@ def reject_unread_columns(
         if normalize_name(key) in _OPTION_NAMES and normalize_name(key) not in known:
             _reject_options(key, row[key], samples)
     spread = [key for key in keys if _OPTION_COLUMN.fullmatch(key)]
-    if len(spread) > 1 and known.isdisjoint(
-        normalize_name(key) for key in suspects if _OPTION_COLUMN.fullmatch(key)
-    ):
+    option_names = {normalize_name(key) for key in suspects if _OPTION_COLUMN.fullmatch(key)}
+    if len(spread) > 1 and known.isdisjoint(option_names):
         _reject_options(spread[0], [row[key] for key in spread], samples)
 
 
