@@ -74,6 +74,10 @@ def test_data_that_would_be_left_out_is_refused(name, tmp_path):
         ["test.jsonl", "train.jsonl"],
         ["data/test_prefs-00000.jsonl", "data/train_prefs-00000.jsonl"],
         ["Train/a.jsonl", "validation/a.jsonl"],
+        ["training_data_test.jsonl", "training_data_train.jsonl"],
+        ["train_math/train.jsonl", "train_code/test.jsonl"],
+        ["test/a.jsonl", "train/unit_test.jsonl"],
+        ["code_eval_test.jsonl", "code_eval_train.jsonl"],
     ],
 )
 def test_a_folder_with_training_and_held_out_files_is_refused(names):
@@ -81,6 +85,19 @@ def test_a_folder_with_training_and_held_out_files_is_refused(names):
     with pytest.raises(InvalidInput, match="different splits"):
         read_names("in")
     assert len(read_names("in/**/*.jsonl")) == 2
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["train/a.jsonl", "train/test_cases.jsonl"],
+        ["train_dev_tools.jsonl", "train_math.jsonl"],
+        ["dev_tools/train-0.jsonl", "dev_tools/train-1.jsonl"],
+    ],
+)
+def test_files_of_one_split_may_name_another(names):
+    save(*(f"in/{name}" for name in names))
+    assert len(read_names("in")) == 2
 
 
 def test_metadata_and_a_volumes_own_folder_are_no_data():

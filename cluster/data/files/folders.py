@@ -6,10 +6,10 @@ Names that start with "." or "_" are hidden, because writers use them for unfini
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections import deque
 from collections.abc import Callable, Collection
+from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO
 
@@ -26,8 +26,7 @@ _OTHER_DATA = re.compile(
     rf"|^[^.]+{_PACKED}$"
 )
 _SPLIT = re.compile(
-    r"(?i)(?<![a-z])(?:(?P<train>train(?:ing)?)|test(?:ing)?|val(?:id(?:ation)?)?|dev"
-    r"|eval(?:uation)?)(?![a-z])"
+    r"(?<![a-z])(?:train(?:ing)?|test(?:ing)?|val(?:id(?:ation)?)?|dev|eval(?:uation)?)(?![a-z])"
 )
 """The words by which `datasets` assigns a file to a split."""
 
@@ -120,10 +119,13 @@ def _has_rows(path: Path) -> bool:
 
 
 def _reject_mixed_splits(source: str, names: list[Path]) -> None:
-    shared = os.path.commonpath([name.parent for name in names])
-    splits = {n: split for n in names if (split := _SPLIT.search(str(n.relative_to(shared))))}
-    training = [name for name, split in splits.items() if split["train"]]
-    held_out = [name for name, split in splits.items() if not split["train"]]
+    words = {name: found for name in names if (found := _SPLIT.findall(str(name).lower()))}
+    # A word with which all of them begin, as in `training_data_test`, tells no split from another.
+    by_position = map(set, zip(*words.values(), strict=False))
+    n_shared = len(list(takewhile(lambda found: len(found) == 1, by_position)))
+    splits = {name: found[n_shared] for name, found in words.items() if len(found) > n_shared}
+    training = [name for name, split in splits.items() if split.startswith("train")]
+    held_out = [name for name, split in splits.items() if not split.startswith("train")]
     if training and held_out:
         raise InvalidInput(
             f"{source} has files of different splits, such as {training[0]} and {held_out[0]}; "
