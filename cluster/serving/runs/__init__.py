@@ -8,5 +8,6 @@ read recordings. It may import the packages below it in the docstring of `cluste
 3. In one batcher, `tracker` decides where each sum belongs, and `history` holds it.
 4. `monitor` passes the histories on to `recording` and `store`; `summary` and `views` show them.
 
+`migration` converts what earlier releases stored, so the other modules know only the current form.
 `arrivals` measures the calls in flight for the autoscaler. It divides bursts as `tracker` does.
 """

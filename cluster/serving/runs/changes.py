@@ -54,7 +54,7 @@ def _drop_incomplete(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _has_all_totals(entry: Entry) -> bool:
-    """Return False for merged steps, and for those that an earlier release has measured."""
+    """Return whether an entry has the totals and groups that a comparison needs."""
     totals = entry.totals
     if totals is None or not totals.n or not totals.n_groups:
         return False

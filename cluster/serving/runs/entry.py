@@ -18,7 +18,7 @@ class Entry:
     """The sums over consecutive steps. `StepSummary` describes the fields.
 
     Attributes:
-        totals: What explains a change. Merged steps and those of earlier releases have none.
+        totals: What explains a change. It is None if it is unknown, as for merged steps.
         change: The sentences that these steps keep, or None if they are computed when read.
     """
 

@@ -17,17 +17,17 @@ from pathlib import Path
 
 from cluster.data.files.jsonl import PRIVATE_FILE, PRIVATE_FOLDER, atomic_file
 from cluster.serving.runs.job import Job, JobKey, combine_copies
+from cluster.serving.runs.migration import list_combined_histories
 from cluster.serving.runs.step_files import split_merged_steps
 from cluster.serving.runs.store import Saved, decode, encode_line
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
 PREFIX = ".reward-cluster-history"
-"""The files are hidden, so that commands which read the folder's samples skip them. Earlier
-releases kept all jobs in one file of this name."""
+"""The files are hidden, so that commands which read the folder's samples skip them."""
 SAMPLE_IDS = "ids"
 N_SAMPLE_ID_FILES = 4
-_FILE_NAME = re.compile(rf"{re.escape(PREFIX)}(?:-(?P<topic>\w+)-[0-9a-f]+)?")
+_FILE_NAME = re.compile(rf"{re.escape(PREFIX)}-(?P<topic>\w+)-[0-9a-f]+")
 
 
 def read_all_jobs(folder: Path, on_problem: Callable[[str], None]) -> list[Job]:
@@ -51,8 +51,8 @@ class HistoryFiles:
 
     def read_job(self, key: JobKey) -> Saved:
         """Return one job, if the folder has it."""
-        topics = (None, _hash_key(key))
-        names = [name for name, topic in _list_files(self._folder).items() if topic in topics]
+        wanted = _hash_key(key)
+        names = [name for name, topic in _list_files(self._folder).items() if topic == wanted]
         saved = _read_files(self._folder, names, self._warn)
         return Saved([job for job in saved.jobs if job.key == key])
 
@@ -62,7 +62,7 @@ class HistoryFiles:
         ids = [name for name, topic in files.items() if topic == SAMPLE_IDS]
         topics = dict.fromkeys(topic for topic in reversed(files.values()) if topic != SAMPLE_IDS)
         latest = list(topics)[:n_jobs]
-        names = [name for name, topic in files.items() if topic is None or topic in latest]
+        names = [name for name, topic in files.items() if topic in latest]
         return _read_files(self._folder, names + ids[-N_SAMPLE_ID_FILES:], self._warn)
 
     def write(self, launches: Sequence[Job], sample_ids: list[int], version: int) -> bool:
@@ -106,8 +106,8 @@ def _hash_key(key: JobKey) -> str:
     return hashlib.blake2b(ascii(key).encode(), digest_size=6).hexdigest()
 
 
-def _list_files(folder: Path) -> dict[str, str | None]:
-    """Return each file's name and topic, oldest first. An earlier release's file has no topic."""
+def _list_files(folder: Path) -> dict[str, str]:
+    """Return each file's name and topic, oldest first."""
     found = []
     for path in folder.glob(f"{PREFIX}*"):
         if match := _FILE_NAME.fullmatch(path.name):
@@ -119,7 +119,7 @@ def _list_files(folder: Path) -> dict[str, str | None]:
 def _read_files(folder: Path, names: Iterable[str], on_problem: Callable[[str], None]) -> Saved:
     copies: list[Job] = []
     sample_ids: list[int] = []
-    for name in names:
+    for name in (*list_combined_histories(folder), *names):
         try:
             saved = decode((folder / name).read_bytes())
         except OSError as error:

@@ -27,6 +27,7 @@ from cluster.data.files.jsonl import PRIVATE_FILE, PRIVATE_FOLDER, atomic_file, 
 from cluster.serving.runs import step_files
 from cluster.serving.runs.history import OpenStep, Run
 from cluster.serving.runs.job import Job
+from cluster.serving.runs.migration import migrate_row
 from cluster.serving.runs.rows import build_rows
 from cluster.serving.runs.summary import RecordingStatus
 from cluster.types import Phase
@@ -223,7 +224,7 @@ class Recording:
 
 
 def _is_original(path: Path) -> bool:
-    """Return whether a service wrote the file at `path`. Rows of earlier releases lack `file`."""
+    """Return whether a service wrote the file at `path`."""
     try:
         if path.is_symlink() or path.parent.is_symlink() or not path.is_file():
             return False
@@ -231,7 +232,8 @@ def _is_original(path: Path) -> bool:
             head = json.loads(file.readline(BLOCK_BYTES).partition(b', "kept": ')[0] + b"}")
     except (OSError, ValueError):
         return False
-    return (head.get("run"), head.get("file", path.name)) == (path.parent.name, path.name)
+    migrate_row(head, path)
+    return (head.get("run"), head["file"]) == (path.parent.name, path.name)
 
 
 def _round_up(n_bytes: int) -> int:
