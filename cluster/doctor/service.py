@@ -44,6 +44,8 @@ def url_checks(url: str, key: str | None) -> Iterator[Check]:
         for record in status.get("faulty_replicas", ()):
             known = {field.name: record[field.name] for field in fields(FaultyReplica)}
             yield Check("device", "note", FaultyReplica(**known).describe())
+        for warning in status.get("rounding_warnings", ()):
+            yield Check("rounding", "note", warning)
         if standby_apps := status.get("standby_apps"):
             yield _skip_scoring(standby_apps)
         else:
@@ -121,6 +123,8 @@ def snapshot_checks(now: Snapshot) -> Iterator[Check]:
         yield Check("model", "problem" if model.load_error else "ok", _describe_model(model))
     for fault in now.faulty_replicas:
         yield Check("device", "note", fault.describe())
+    for warning in now.rounding_warnings:
+        yield Check("rounding", "note", warning)
     for line in now.full_disks:
         yield Check("disk", "problem", line)
     if now.queue is not None:

@@ -1,8 +1,8 @@
 """The reward service: the code that runs in its processes on Ray Serve.
 
 `app.py` builds the application, `config_checks.py` checks its settings, and `protocol.py`,
-`stamp.py` and `polled_parts.py` define the messages between its processes. To follow a call, start
-with the docstring of `scoring/__init__.py`.
+`stamp.py` and `polled_parts.py` define the messages between its processes. `arithmetic.py` says
+which replicas round alike. To follow a call, start with the docstring of `scoring/__init__.py`.
 
 | package       | job                                    | runs in                          |
 |---------------|----------------------------------------|----------------------------------|

@@ -17,6 +17,7 @@ import numpy.typing as npt
 from cluster.calls.deadline import Deadline
 from cluster.config import EngineConfig
 from cluster.errors import RewardError
+from cluster.serving.arithmetic import describe_arithmetic
 from cluster.types import (
     SCORING_VERSION,
     EncodedBatch,
@@ -78,8 +79,7 @@ class Source(NamedTuple):
     Two rewards can be compared bit for bit only if all these fields are equal.
 
     Attributes:
-        arithmetic: The hardware, compute dtype and kind of forward pass (such as packed or padded),
-            or "" if they are not reported.
+        arithmetic: What decides the rounding (see `describe_arithmetic`), or "" if it is unknown.
         encoder: See `ModelInfo`.
         head_settings: See `ModelInfo`.
     """
@@ -99,8 +99,7 @@ class Source(NamedTuple):
 
 def _describe_setup(info: ModelInfo, adapter: str) -> tuple[str, str, str]:
     """Return the fields of `Source` that a backend's scores need not have."""
-    arithmetic = f"{info.hardware} {info.compute_dtype} {info.forward}"
-    return arithmetic, info.encoder, info.get_head_settings(adapter)
+    return describe_arithmetic(info, adapter), info.encoder, info.get_head_settings(adapter)
 
 
 class Parts(NamedTuple):

@@ -8,7 +8,9 @@ from cluster.serving.status.start_report import describe_replicas, summarize
 
 def test_equal_replicas_share_a_line_and_a_silent_one_is_not_hidden():
     gpu = model_info(hardware="H100", execution_plan="fused layers")
-    assert summarize("reward", [gpu, model_info(fallbacks=("No GPU",)), gpu, None]) == [
+    *setups, rounding = summarize("reward", [gpu, model_info(fallbacks=("No GPU",)), gpu, None])
+    assert rounding.startswith("WARNING: Replicas of m round differently")
+    assert setups == [
         "reward: 2 replicas on H100, in bfloat16. Plan: fused layers.",
         "reward: 1 replica on cpu, in bfloat16.",
         "WARNING: No GPU",

@@ -45,6 +45,7 @@ from cluster.serving.batching.request_table import (
     RequestTable,
     SequenceResult,
 )
+from cluster.serving.batching.rounding_monitor import RoundingMonitor
 from cluster.serving.batching.scheduler import Scheduler
 from cluster.serving.polled_parts import PolledParts
 from cluster.serving.protocol import BatchResult, ItemResult, ScoreRequest, ServedModel, Source
@@ -117,6 +118,7 @@ class Batcher(StatisticsHost, StampedQueries, PolledParts):
         self._device_sync = CachedCall(self._read_device, DEVICE_TTL_S)
         self._autoscaling = AutoscalingMonitor()
         self._faults = FaultMonitor(replicas.app_name, self._exclude)
+        self._rounding = RoundingMonitor()
         self._stalled_since = time.monotonic()
         self._app = replicas.app_name
         self._scored_at = self._model_missed_at = -math.inf
@@ -430,6 +432,7 @@ class Batcher(StatisticsHost, StampedQueries, PolledParts):
             self._metrics.record_error(result.code)
         else:
             self._scored_at = now
+            self._rounding.observe(result.source)
         self._table.settle(sequence, result, now)
 
 

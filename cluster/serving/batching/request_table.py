@@ -236,7 +236,7 @@ class RequestTable:
 
         During a rolling update, replicas serve different weights, and the newest load counts as
         current. A result from a replica that is not updated yet is cached only if its model,
-        revision and numerics equal the current ones.
+        revision, numerics and arithmetic equal the current ones.
 
         Args:
             loads: The random ids that the replica gave to its previous weights, if any, and to the

@@ -55,6 +55,7 @@ def _list_problems(now: Snapshot) -> Iterator[str]:
         remedy = ". Its samples wait until it works again; check its server or code."
         yield warning.rstrip(".") + remedy if warning in now.reward_outages else warning
     yield from _describe_faulty(now)
+    yield from now.rounding_warnings
     yield from now.full_disks
     models = filter(None, (*now.models, now.standby_model))
     for error in sorted({model.load_error for model in models if model.load_error}):

@@ -11,6 +11,7 @@ from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
 
 from cluster.runtime.names import REPLICA
+from cluster.serving.arithmetic import list_rounding_warnings
 from cluster.serving.state.probes import call_all_replicas
 from cluster.types import ModelInfo
 
@@ -38,6 +39,8 @@ def summarize(app: str, models: Sequence[ModelInfo | None]) -> list[str]:
     for (setup, fallbacks), count in setups.items():
         lines.append(f"{app}: {count} replica{'s' * (count > 1)} {setup}.")
         lines += (f"WARNING: {fallback}" for fallback in fallbacks)
+    reported = [each for each in models if each]
+    lines += (f"WARNING: {warning}" for warning in list_rounding_warnings(reported))
     return lines
 
 

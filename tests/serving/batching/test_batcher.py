@@ -27,7 +27,7 @@ from cluster.config import ReplicaConfig, SchedulerConfig
 from cluster.engine.device.memory_errors import make_memory_error
 from cluster.errors import InvalidInput, NotFinite, NotReady, Overloaded
 from cluster.runtime.names import routers
-from cluster.serving.batching import batcher, job_calls
+from cluster.serving.batching import batcher, job_calls, rounding_monitor
 from cluster.serving.protocol import (
     Asleep,
     BatchResult,
@@ -77,6 +77,8 @@ class Service:
         self.n_holds = 0
         self.starved = set()  # replicas whose known-answer check lacks memory
         self.revision = "r1"
+        self.numerics = "invariant"
+        self.arithmetic = "tree attention"
         self.load = "first"
         self.computed_tokens = 0
         # the ids and the replica of each batch
@@ -147,7 +149,7 @@ class Service:
         await self._wait_while_frozen(only)
         async with access.acquire_shared() if hold is None else access.use_hold(hold):
             await self._forward(only, ids)
-        source = Source(f"m{adapter}", self.revision, "invariant")
+        source = Source(f"m{adapter}", self.revision, self.numerics, self.arithmetic)
         items = [self.errors.get(i, ItemResult(i + 100 * len(adapter), 0, 1, source)) for i in ids]
         items = [self.errors_on.get(only, item) for item in items]
         result = BatchResult.from_items(items, self.load)
@@ -305,7 +307,7 @@ async def test_results_are_cached_only_while_their_weights_are_served():
     await service.rewards(1)
 
     for revision, load in (("r2", "new"), ("r1", "rolled back"), ("r1", "other files")):
-        source = Source("m", revision, "invariant")
+        source = Source("m", revision, "invariant", service.arithmetic)
         await service.batcher.weights_loaded([service.load, load], source)
         service.revision = revision
         service.load = load
@@ -320,6 +322,43 @@ async def test_results_are_cached_only_while_their_weights_are_served():
     service.revision = "r3"
     service.load = "never announced"
     assert await is_scored_again(3, 1)
+
+
+async def test_a_replica_with_another_arithmetic_ends_the_reuse_of_results(service):
+    await service.rewards(1)
+    service.arithmetic = "varlen attention"
+    service.load = "second"
+    source = Source("m", "r1", "invariant", service.arithmetic)
+    await service.batcher.weights_loaded(["second"], source)
+
+    result = await service.result(1)
+    assert result.sources == (source,)
+
+
+# The revision, numerics and arithmetic of successive results, and the number of warnings.
+ROUNDINGS = {
+    "alternating": (["r1 invariant tree", "r1 invariant varlen", "r1 invariant tree"], 1),
+    "again after an update": (
+        ["r1 invariant tree", "r1 invariant varlen", "r2 invariant tree", "r2 invariant varlen"],
+        1,
+    ),
+    "a third arithmetic": (["r1 invariant tree", "r1 invariant varlen", "r1 invariant eager"], 2),
+    "a rolling update": (["r1 invariant tree", "r2 invariant varlen", "r1 invariant tree"], 0),
+    "other numerics": (["r1 invariant tree", "r1 reference sdpa"], 0),
+    "fast numerics": (["r1 fast tree", "r1 fast varlen"], 0),
+}
+
+
+@pytest.mark.parametrize(("sources", "n_warnings"), ROUNDINGS.values(), ids=ROUNDINGS)
+async def test_two_arithmetics_of_the_same_weights_are_logged_once(
+    service, monkeypatch, sources, n_warnings
+):
+    logger = Mock()
+    monkeypatch.setattr(rounding_monitor, "logger", logger)
+    for i, source in enumerate(sources):
+        service.revision, service.numerics, service.arithmetic = source.split()
+        assert await service.rewards(i) == [i]
+    assert logger.warning.call_count == n_warnings
 
 
 async def test_each_adapter_has_separate_batches_and_cached_results(service):
