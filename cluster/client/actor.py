@@ -405,7 +405,8 @@ class RewardClient:
         return {"idle_s": time.monotonic() - at, "cause": cause}
 
     async def _ping(self) -> wire.Record:
-        return {"idle_s": 0.0, "cause": "it does not respond", "process": self._process_id}
+        identity = {"process": self._process_id, "job_name": self._job_name}
+        return {"idle_s": 0.0, "cause": "it does not respond", **identity}
 
     async def _read_function_inputs(self, deadline_s: float | None = None) -> wire.Record:
         return await self._backend.fetch_function_inputs(self._to_deadline(deadline_s))

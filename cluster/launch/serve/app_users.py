@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
 import ray
+from ray.exceptions import RayError
 
+from cluster.calls.identity import make_ray_attempt
 from cluster.calls.progress import Stages
+from cluster.client.actor_call import ActorCall
+from cluster.client.named_actors import find_actor
+from cluster.errors import RewardError
 from cluster.launch.serve.deploy import call_replicas
 from cluster.runtime.names import BATCHER, NAMESPACE, REWARDS
 from cluster.runtime.ray_jobs import list_finished_jobs
@@ -32,9 +39,11 @@ def list_users(app: str) -> list[str]:
     actors = ray.util.list_named_actors(all_namespaces=True)
     names = [each["name"] for each in actors if each["namespace"] == NAMESPACE]
 
-    jobs = {run.job for run in runs if is_active(run, time.time())}
-    jobs |= {name.split("@")[1] for name in names if name.startswith(f"{app}@")}
-    running = sorted(jobs - list_finished_jobs())
+    job_names = _fetch_job_names([name for name in names if name.startswith(f"{app}@")])
+    attempts = {make_ray_attempt(job): job for job in job_names}
+    active = [run for run in runs if is_active(run, time.time())]
+    jobs = {run.job or attempts.get(run.attempt, "") for run in active} | job_names.keys()
+    running = sorted({job_names.get(job) or job for job in jobs - list_finished_jobs()})
     users = [f"the job {job!r}" if job else "an unnamed job" for job in running]
     users += [f"the client actor {name!r}" for name in names if name.startswith(f"{app}/")]
     if not users and replies and not reports:
@@ -50,6 +59,25 @@ def is_active(run: RunSummary, now: float) -> bool:
     pauses = [later.started_at - earlier.ended_at for earlier, later in pairwise(steps)]
     allowed_s = max(JOB_ACTIVE_S, 2 * max(pauses, default=0.0))
     return now - steps[-1].ended_at < min(allowed_s, MAX_PAUSE_S)
+
+
+def _fetch_job_names(actors: Sequence[str]) -> dict[str, str]:
+    """Map the Ray job of each client actor to its name, or to "" if the actor states none."""
+    deadline = time.monotonic() + REPLY_TIMEOUT_S
+    names: dict[str, str] = {}
+    for actor in actors:
+        job = actor.split("@")[1]
+        names[job] = names.get(job) or _fetch_job_name(actor, deadline)
+    return names
+
+
+def _fetch_job_name(actor: str, deadline: float) -> str:
+    with suppress(RayError, RewardError, AttributeError):  # An older release lacks the method.
+        if (handle := find_actor(actor)) is not None:
+            ping = ActorCall(handle, "ping", {})
+            reply = ray.get(ping.ref, timeout=max(0.0, deadline - time.monotonic()))
+            return str(ping.parse(reply).get("job_name", ""))
+    return ""
 
 
 def _has_other_callers(app: str, is_history_recent: bool) -> bool:
