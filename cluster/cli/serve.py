@@ -50,7 +50,8 @@ from cluster.config.model_choice import TEST_MODEL
 @click.option(
     "--drop-in-use",
     is_flag=True,
-    help="Deploy even if that deletes an application, or drops a reward, that a job is using.",
+    help="Deploy even if that deletes an application that a job is using, or drops one of its "
+    "rewards or adapters.",
 )
 @click.option(
     "--host",

@@ -13,7 +13,7 @@ from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
 from cluster.checkpoint import BUILT_IN_MODELS
 from cluster.config import ClusterConfig
-from cluster.launch.serve.serve_config import get_block, iter_reward_apps
+from cluster.launch.serve.serve_config import get_adapters, get_block, iter_reward_apps
 from cluster.rewards.plan import needs_model
 from cluster.runtime import ray_private
 from cluster.runtime.names import REPLICA, REWARDS
@@ -30,7 +30,7 @@ def list_paths(app: ServeApplicationSchema, config: ClusterConfig) -> dict[str, 
     """
     engine = config.engine
     weights = get_block(app, REPLICA).get("user_config") or {}
-    adapters = engine.adapters if weights.get("adapters") is None else weights["adapters"]
+    adapters = get_adapters(config, weights)
     model = [weights.get("model") or engine.model, *adapters.values()]
     model += [engine.head, engine.chat_template, engine.policy]
     sources = [each.call.rpartition(":")[0] for each in config.rewards.values() if each.call]

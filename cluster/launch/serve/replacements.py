@@ -1,7 +1,8 @@
 """What `serve` does about the running applications that its config updates, replaces or deletes.
 
 Serve deletes every application that a submitted config omits. Unless the user allows it, `serve`
-submits no config that takes an application or a reward away from a job.
+submits no config that takes an application, a reward or an adapter away from a job. A job may ask
+for any of an application's rewards and adapters in its next call, so all of them count as in use.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from cluster.config import ClusterConfig
 from cluster.errors import ConfigError
 from cluster.launch.serve.app_users import list_users
 from cluster.launch.serve.hidden_credentials import with_hidden_credentials
-from cluster.launch.serve.serve_config import get_block, iter_reward_apps
+from cluster.launch.serve.serve_config import get_adapters, get_user_config, iter_reward_apps
 from cluster.rewards.plan import needs_model
 from cluster.runtime import ray_private
 from cluster.runtime.names import BATCHER, INGRESS, REPLICA
@@ -30,7 +31,7 @@ def check_replacements(schema: ServeDeploySchema, may_drop: bool) -> list[str]:
     """Return a line for each running application that submitting `schema` would affect.
 
     Raises:
-        ConfigError: A job would lose an application or a reward, and `may_drop` is false.
+        ConfigError: A job would lose an application, reward or adapter, and `may_drop` is false.
     """
     with guard_serve_call():
         found = ray_private.list_app_details()
@@ -45,7 +46,7 @@ def check_replacements(schema: ServeDeploySchema, may_drop: bool) -> list[str]:
         if name in submitted:
             replacement, new = submitted[name]
             line = _describe_update(replacement, configs.get(name), new)
-            loss = _describe_loss(name, details, configs.get(name), new)
+            loss = _describe_loss(replacement, details, configs.get(name), new)
         elif details["source"] == "declarative":
             line = f"WARNING: deleting the application {name!r}, which this config does not list."
             loss = f"delete the application {name!r}"
@@ -102,16 +103,20 @@ def _list_changes(app: ServeApplicationSchema, old: ClusterConfig, new: ClusterC
     with guard_serve_call():
         replica = ray_private.get_deployment_target(app.name, REPLICA)
     changes = [f.name for f in fields(new) if getattr(old, f.name) != getattr(new, f.name)]
-    weights = get_block(app, REPLICA).get("user_config")
+    weights = get_user_config(app, REPLICA)
     if weights and replica and weights != replica.user_config:
         return [*changes, MODEL_CHANGE]
     return changes
 
 
 def _describe_loss(
-    name: str, details: Mapping[str, Any], old: ClusterConfig | None, new: ClusterConfig | None
+    app: ServeApplicationSchema,
+    details: Mapping[str, Any],
+    old: ClusterConfig | None,
+    new: ClusterConfig | None,
 ) -> str:
     """Say what callers lose when `new` replaces the application's settings, or return ""."""
+    name = app.name
     if _is_foreign(details):
         return f"replace the application {name!r}" if new else ""
     if old is None:
@@ -121,7 +126,19 @@ def _describe_loss(
     dropped = [f"the reward {each!r}" for each in old.rewards if each not in new.rewards]
     if not old.rewards and not needs_model(new):
         dropped.append("the model")
+    dropped += [f"the adapter {each!r}" for each in _list_dropped_adapters(app, old, new)]
     return f"drop {' and '.join(dropped)} from the application {name!r}" if dropped else ""
+
+
+def _list_dropped_adapters(
+    app: ServeApplicationSchema, old: ClusterConfig, new: ClusterConfig
+) -> list[str]:
+    with guard_serve_call():
+        replica = ray_private.get_deployment_target(app.name, REPLICA)
+    if replica is None:
+        return []
+    kept = get_adapters(new, get_user_config(app, REPLICA))
+    return [name for name in get_adapters(old, replica.user_config or {}) if name not in kept]
 
 
 def _calls(config: ClusterConfig | None, app: str) -> bool:

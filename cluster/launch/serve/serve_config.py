@@ -361,6 +361,12 @@ def get_block(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
     return next((d.model_dump(exclude_unset=True) for d in blocks), {})
 
 
+def get_adapters(config: ClusterConfig, weights: Mapping[str, Any]) -> Mapping[str, str]:
+    """Return the adapters that a Replica loads if `weights` is its `user_config`."""
+    adapters: Mapping[str, str] | None = weights.get("adapters")
+    return config.engine.adapters if adapters is None else adapters
+
+
 def get_user_config(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
     """Return the `user_config` of the deployment `name`, or an empty dict."""
     return get_block(app, name).get("user_config") or {}
