@@ -18,6 +18,7 @@ from cluster.data.files.formats import ask_of
 from cluster.data.files.groups import Rejects, read_groups, read_prompts
 from cluster.data.files.merged_groups import read_merged_groups
 from cluster.data.files.reader import read_rows
+from cluster.data.results import catch_invalid
 from cluster.errors import InvalidInput, ScoringFailed
 from cluster.offline.score_rows import score_rows
 from cluster.rewards.plan import make_failed_component
@@ -87,6 +88,35 @@ def test_a_templated_prompt_defines_its_tools_once(tmp_path, is_rendered):
     [group] = read_groups(path)
 
     assert render(group.prompt, group.tools) == render([USER], tools())
+
+
+def test_every_reader_refuses_tools_inside_a_message(tmp_path, tiny):
+    system = {"role": "system", "content": "Help.", "tools": '[{"name": "get_weather"}]'}
+    prompt = [system, {"role": "user", "content": "Rain?"}]
+    chat = [*prompt, {"role": "assistant", "content": "No."}]
+    group = {"prompt": prompt, "responses": ["No."], "rewards": [1.0], "id": 1}
+    source = write_lines(tmp_path / "in.jsonl", [group, {"messages": chat, "reward": 1.0, "id": 2}])
+
+    def score(chats):
+        results = [catch_invalid(tiny.encode, chat) for chat in chats]
+        return [each if isinstance(each, InvalidInput) else made_score(1.0) for each in results]
+
+    rows = [
+        *score_rows(read_rows(source), score),
+        *read_merged_groups(source, "id"),
+        next(read_groups(source)),
+        next(read_prompts(source)),
+    ]
+
+    for row in rows:
+        assert "message 0: `tools`" in str(row.error)
+
+
+@pytest.mark.parametrize("blank", [None, "", [], "[]"])
+def test_a_message_may_have_blank_tools(tmp_path, blank):
+    prompt = [{"role": "user", "content": "Rain?", "tools": blank}]
+    [found] = read_prompts(write_lines(tmp_path / "in.jsonl", [{"prompt": prompt}]))
+    assert found.messages == ({"role": "user", "content": "Rain?"},)
 
 
 def test_a_null_template_variable_is_absent(tmp_path):
