@@ -2,7 +2,7 @@
 
     scored = build_processor(RewardProcessorConfig())(dataset)
 
-After `preprocess`, each row must have `messages`, or `prompt` and `response`. The processor adds
+After `preprocess`, each row is read as by `score`, and must have one response. The processor adds
 `reward`, which is null if the row cannot be scored, and `reward_error`, which is otherwise "".
 
 Ray's `ServeDeploymentProcessorConfig(deployment_name="Ingress", app_name="reward")` can call the
@@ -12,12 +12,16 @@ ray/llm/_internal/batch/stages/serve_deployment_stage.py in Ray 2.60.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from cluster.data.files.arrow_rows import build_row_decoder
+from cluster.data.conversation import append_response
+from cluster.data.files.arrow_rows import build_row_decoder, drop_tool_nulls
+from cluster.data.files.cut_off_marks import with_marks
+from cluster.data.files.formats import INPUT_PREFIX, RowQuery, ask_of
+from cluster.data.files.saved_tools import call_queries
 from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.data.reward_log import get_reward_log
 from cluster.errors import (
@@ -28,9 +32,8 @@ from cluster.errors import (
     ScoringFailed,
     UnknownAdapter,
 )
-from cluster.integrations.samples import add_tools, build_conversation, messages_to_conversation
 from cluster.integrations.service import hook_service
-from cluster.types import Conversation, Score
+from cluster.types import Score
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -91,15 +94,13 @@ def score_table(table: pa.Table, url: str | None, app: str | None, key: str | No
     import pyarrow as pa
 
     decode = build_row_decoder(table.schema)
-    chats = [
-        catch_invalid(lambda row: _build_conversation(decode(row)), row)
-        for row in table.to_pylist()
-    ]
-    results = with_errors(chats, hook_service(url, app, key).score(valid_items(chats)))
+    rows = map(drop_tool_nulls, table.to_pylist())
+    queries = [catch_invalid(lambda row: _read_row(decode(row)), row) for row in rows]
+    results = with_errors(queries, _score_queries(valid_items(queries), url, app, key))
     get_reward_log().record_components(results)
     rewards = [_get_reward_or_null(result) for result in results]
     errors = ["" if isinstance(r, Score) else f"{r.message} [{r.code}]" for r in results]
-    scored = table.append_column("reward", pa.array(rewards, pa.float64()))
+    scored = _without_results(table).append_column("reward", pa.array(rewards, pa.float64()))
     return scored.append_column("reward_error", pa.array(errors, pa.string()))
 
 
@@ -114,12 +115,54 @@ def _get_reward_or_null(result: Score | RewardError) -> float | None:
     return None
 
 
-def _build_conversation(row: Mapping[str, Any]) -> Conversation:
-    if row.get("messages") is not None:
-        return add_tools(messages_to_conversation(row["messages"]), row.get("tools"))
-    if row.get("prompt") is None or row.get("response") is None:
+def _score_queries(
+    queries: Sequence[RowQuery], url: str | None, app: str | None, key: str | None
+) -> list[Score | RewardError]:
+    fields = [with_marks([{}], query.parts.get_cut_off())[0] for query in queries]
+    options: dict[str, Any] = {"fields": fields} if any(fields) else {}
+    score = partial(hook_service(url, app, key).score, **options)
+    return [result for [result] in call_queries(queries, score)]
+
+
+def _without_results(table: pa.Table) -> pa.Table:
+    kept = f"{INPUT_PREFIX}reward"
+    if kept not in table.column_names:
+        names = [kept if name == "reward" else name for name in table.column_names]
+        table = table.rename_columns(names)
+    return table.select([n for n in table.column_names if n not in ("reward", "reward_error")])
+
+
+def _read_row(row: Mapping[str, Any]) -> RowQuery:
+    try:
+        query = _ask_for_one(_join_prefill(row))
+        query.parts.get_cut_off()
+    except InvalidInput as error:
+        if "--columns" not in error.message:
+            raise
         raise InvalidInput(
-            "a row must have `messages`, or `prompt` and `response`; map your columns to these "
-            "names with the `preprocess` argument of build_processor"
-        )
-    return add_tools(build_conversation(row["prompt"], row["response"]), row.get("tools"))
+            f"{error.message} (the processor has no --columns, so map a column with `preprocess`, "
+            "or set it to None there)"
+        ) from None
+    return query
+
+
+def _ask_for_one(row: Mapping[str, Any]) -> RowQuery:
+    """Among several responses, read the one in `messages` or `response`."""
+    named = [{name: name} for name in ("messages", "response") if row.get(name) is not None]
+    for columns in ({}, *named):
+        query = ask_of(row, columns, has_model=True)
+        if query.keys == ("reward",):
+            return query
+    raise InvalidInput(
+        "a row must have one response; put it into `messages`, or `prompt` and `response`, with "
+        "the `preprocess` argument of build_processor"
+    )
+
+
+def _join_prefill(row: Mapping[str, Any]) -> Mapping[str, Any]:
+    """As in every hook, a response continues an assistant message that ends its prompt."""
+    match row.get("prompt"), row.get("response"):
+        case [*prompt, {"role": "assistant"} as prefill], str(text):
+            turns = append_response([prefill], {"role": "assistant", "content": text})
+            return {**row, "prompt": prompt, "response": turns}
+    return row
