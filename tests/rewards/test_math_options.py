@@ -186,6 +186,7 @@ def test_a_verdict_on_something_else_takes_nothing_back(text):
     [
         ("Answer: B. Stealing is morally wrong.", 1),
         ("B. The sentence is grammatically incorrect.", 1),
+        ("B. Lying is morally wrong", 1),
         ("(B) Lying is usually not right.", 1),
         ("Answer: B. The left kidney is clearly wrong.", 0),
         ("B. The left kidney is definitely not the answer.", 0),
