@@ -22,7 +22,7 @@ from cluster.types import SCORING_VERSION, ModelInfo
 
 
 def _describe_hardware(forward: Forward) -> str:
-    """Describe the device, kernels and threads, which together determine a reward's rounding."""
+    """Describe what determines a reward's rounding: device, kernels, threads and torch build."""
     model = forward.model
     plan = forward.plan if isinstance(forward, PackedForward) else None
     if model.device.type == "cuda":
@@ -38,7 +38,7 @@ def _describe_hardware(forward: Forward) -> str:
         parts.append(f"{torch.get_num_threads()} threads")
     if isinstance(forward, PackedForward):
         parts += _describe_layers(forward)
-    return ", ".join(parts)
+    return ", ".join([*parts, f"torch {torch.__version__}"])
 
 
 def _describe_layers(forward: PackedForward) -> list[str]:
