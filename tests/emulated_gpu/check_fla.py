@@ -7,7 +7,12 @@ from dataclasses import replace
 
 import pytest
 import torch
-from support.emulated_gpu.full_size import QWEN35_9B, read_counter, save_sparse_checkpoint
+from support.emulated_gpu.full_size import (
+    QWEN35_9B,
+    count_per_layer,
+    read_counter,
+    save_sparse_checkpoint,
+)
 from support.scoring import group, rewards, unrelated
 
 from cluster import EngineConfig
@@ -37,3 +42,14 @@ def test_the_extra_makes_the_engine_select_fla(tmp_path, monkeypatch):
     finally:
         torch.cuda.set_sync_debug_mode("default")
     assert len(waits) == 1, [f"{wait.filename}:{wait.lineno}" for wait in waits]
+
+
+@pytest.mark.cards("H100")
+def test_a_full_batch_launches_few_kernels_for_any_number_of_chats(tmp_path):
+    folder = save_sparse_checkpoint(tmp_path, **QWEN35_9B, num_hidden_layers=4)
+    engine = Engine.load(EngineConfig(model=folder, device="cuda", max_tokens=2048))
+    per_layer, waits = count_per_layer(engine, unrelated(*[512] * 32))
+    print(f"\n{per_layer:.0f} launches in a layer, and {waits} waits")
+    assert per_layer <= 60
+    assert waits == 1
+    assert count_per_layer(engine, unrelated(*[64] * 256)) == (per_layer, waits)

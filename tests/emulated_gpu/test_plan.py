@@ -6,7 +6,13 @@ import sys
 
 import pytest
 import torch
-from support.emulated_gpu.full_size import GIB, read_counter, save_sparse_checkpoint
+from support.emulated_gpu.full_size import (
+    GEMMA4_E4B,
+    GIB,
+    count_per_layer,
+    read_counter,
+    save_sparse_checkpoint,
+)
 from support.scoring import group, load_engine, rewards, unrelated
 from support.serve_command import python
 
@@ -19,6 +25,20 @@ rewards(engine, unrelated(512, 3000))
 states = [torch.zeros(1, 8, 64, 128, device="cuda", dtype=torch.bfloat16)] * 3
 print(engine.info.forward, SDPBackend(torch._fused_sdp_choice(*states, is_causal=True)).name)
 """
+FEW_LAYERS = {"num_hidden_layers": 6, "vocab_size": 4096, "pad_token_id": 5}
+DECODERS = {
+    "Gemma 2": {"model_type": "gemma2", **FEW_LAYERS},
+    "Gemma 3": {"model_type": "gemma3_text", **FEW_LAYERS},
+    "Gemma 4": GEMMA4_E4B
+    | FEW_LAYERS
+    | {"num_kv_shared_layers": 0, "vocab_size_per_layer_input": 4096},
+    "Qwen3-30B-A3B": {
+        "model_type": "qwen3_moe",
+        **FEW_LAYERS,
+        "hidden_size": 2048,
+        "head_dim": 128,
+    },
+}
 
 
 def count_launches(engine, chats):
@@ -91,3 +111,14 @@ def test_fp8_halves_the_weights_and_keeps_the_plan(tmp_path):
     assert torch.cuda.memory_allocated() - before == pytest.approx((0.98 + 0.81) * GIB, rel=0.05)
     assert engine.info.execution_plan.startswith("fused triton layers, tree")
     rewards(engine, unrelated(*[512] * 32))
+
+
+@pytest.mark.cards("H100")
+@pytest.mark.parametrize("shape", DECODERS.values(), ids=DECODERS)
+def test_figure_a_full_batch_launches_few_kernels_for_any_number_of_chats(tmp_path, shape):
+    engine = load_engine(save_sparse_checkpoint(tmp_path, **shape), device="cuda", max_tokens=2048)
+    per_layer, waits = count_per_layer(engine, unrelated(*[512] * 32))
+    print(f"\n{shape['model_type']}: {per_layer:.0f} launches in a layer, and {waits} waits")
+    assert per_layer <= 60
+    assert waits == 1
+    assert count_per_layer(engine, unrelated(*[64] * 256)) == (per_layer, waits)

@@ -5,7 +5,13 @@ from dataclasses import replace
 import pytest
 import torch
 from safetensors.torch import load_file
-from support.architectures import DELTA_NET, GEMMA3, save_random, with_random_norms
+from support.architectures import (
+    DELTA_NET,
+    GEMMA3,
+    GEMMA4_KEYS_AS_VALUES,
+    save_random,
+    with_random_norms,
+)
 from support.checkpoints import changed, save_adapter
 from support.emulated_gpu.full_size import list_fallbacks
 from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unrelated
@@ -19,6 +25,7 @@ from cluster.engine.forward.llama_layers import LlamaLayers
 from cluster.engine.forward.packed import PackedForward
 from cluster.engine.forward.plan import Plan
 from cluster.engine.forward.prefix_cache import count_bytes_per_token
+from cluster.engine.kernels import experts, gpu
 from cluster.engine.kernels.attention import varlen
 from cluster.engine.startup.footprint import estimate_footprint_gib
 from cluster.engine.startup.self_checks import check_fused_layers, check_packing
@@ -29,6 +36,11 @@ CHATS = [
     for chat in (*group(4, prompt=150, response=20), *unrelated(17, 140))
 ]
 SETTINGS = {"device": "cuda", "head_dtype": "float32", "gpu_memory_utilization": 0.02}
+MIXTURES = [
+    ("Qwen3MoeConfig", {"num_experts": 4, "num_experts_per_tok": 4, "moe_intermediate_size": 32}),
+    ("GptOssConfig", {"num_local_experts": 2, "num_experts_per_tok": 2, "head_dim": 16}),
+]
+"""Each token takes all experts, so that rounding cannot change a route."""
 
 
 def expected(checkpoint, adapter=None):
@@ -65,7 +77,12 @@ def test_cache_hits_and_pieces_change_no_reward(random_checkpoint, monkeypatch, 
 @pytest.mark.parametrize("graph_rows", [0, 512])
 @pytest.mark.parametrize(
     "family",
-    [("Qwen3_5TextConfig", DELTA_NET), ("Gemma3TextConfig", GEMMA3), ("Gemma2Config", {})],
+    [
+        ("Qwen3_5TextConfig", DELTA_NET),
+        ("Gemma4TextConfig", GEMMA4_KEYS_AS_VALUES),
+        ("Gemma3TextConfig", GEMMA3),
+        ("Gemma2Config", {}),
+    ],
     ids=lambda x: x[0],
 )
 def test_module_kernels_give_the_same_rewards_with_cache_hits_graphs_and_sleep(
@@ -73,7 +90,8 @@ def test_module_kernels_give_the_same_rewards_with_cache_hits_graphs_and_sleep(
 ):
     with_random_norms(save_random(tmp_path, *family))
     engine = load_engine(tmp_path, **SETTINGS, cuda_graph_rows=graph_rows)
-    assert "with triton norms and MLPs" in engine.info.execution_plan
+    assert "with triton norms and MLPs, triton rotary embeddings" in engine.info.execution_plan
+    assert bool(engine.forward.graphs) == bool(graph_rows and not engine.forward.plan.scan)
     assert list_fallbacks(engine.info) == []
     misses = rewards(engine, CHATS)
     assert misses == expected(tmp_path)
@@ -82,6 +100,45 @@ def test_module_kernels_give_the_same_rewards_with_cache_hits_graphs_and_sleep(
     engine.sleep()
     engine.wake()
     assert rewards(engine, CHATS) == misses
+
+
+@pytest.mark.parametrize("family", MIXTURES, ids=lambda x: x[0])
+def test_a_mixture_of_experts_is_batched_with_the_same_bits(tmp_path, family):
+    engine = load_engine(save_random(tmp_path, *family), **SETTINGS)
+    assert "grouped experts, prefix sharing" in engine.info.execution_plan
+    assert list_fallbacks(engine.info) == []
+    together = rewards(engine, CHATS)
+    assert together == expected(tmp_path)
+    engine.prefix_cache.forget()
+    assert alone(engine, CHATS) == together
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [(lambda x: 1.01, "differs from Transformers'"), (lambda x: 1 + (len(x) == 3), "invariant")],
+    ids=["error", "rounding"],
+)
+def test_faulty_grouped_experts_leave_one_chat_per_pass(tmp_path, monkeypatch, fault, reason):
+    def multiply(x, *others, original=experts.multiply_groups):
+        return original(x, *others) * fault(x)
+
+    monkeypatch.setattr(experts, "multiply_groups", multiply)
+    monkeypatch.setattr("cluster.engine.invariance.experts.multiply_groups", multiply)
+    engine = load_engine(save_random(tmp_path, *MIXTURES[0]), **SETTINGS)
+    assert engine.info.forward == "alone"
+    assert reason in engine.info.fallbacks[0]
+    assert rewards(engine, CHATS) == expected(tmp_path)
+
+
+def test_a_rotary_kernel_with_a_small_error_is_not_used(tmp_path, monkeypatch):
+    def rotate(x, *others, original=gpu.rotate_heads):
+        original(x, *others)
+        x *= 1.01
+
+    monkeypatch.setattr(gpu, "rotate_heads", rotate)
+    info = load_engine(save_random(tmp_path, "Gemma2Config", {}), **SETTINGS).info
+    assert "rotary" not in info.execution_plan
+    assert "rotary kernel is not used: its output differs" in info.fallbacks[0]
 
 
 def test_a_chat_beyond_the_token_budget_keeps_its_bits(random_checkpoint):

@@ -7,14 +7,7 @@ import pytest
 import torch
 from support.scans import branching_chats, compare_with_torch_scan, run_scan
 
-from cluster.engine.kernels.recurrence import chunked
-
 CHATS = branching_chats((40, 130))
-
-
-@pytest.fixture(autouse=True)
-def _short_calls(monkeypatch):
-    monkeypatch.setattr(chunked, "FLA_CALL_TOKENS", 256)
 
 
 @pytest.fixture(autouse=True)

@@ -10,6 +10,7 @@ from transformers import Qwen3Config, Qwen3ForSequenceClassification
 from transformers.models.gemma3.modeling_gemma3 import Gemma3RMSNorm
 from transformers.models.gemma4.modeling_gemma4 import Gemma4RMSNorm
 from transformers.models.qwen3.modeling_qwen3 import Qwen3RMSNorm, apply_rotary_pos_emb
+from transformers.models.qwen3_5.modeling_qwen3_5 import apply_rotary_pos_emb as rotate_partly
 
 from cluster.engine.device.cpu_features import has_features
 from cluster.engine.forward.compiled import has_compiler
@@ -67,6 +68,11 @@ def without_torch(test):
     """Run a test of `ModuleOps`, which plain torch does not implement, on the other cases."""
     others = [each for each in CASES if each[0] != "torch"]
     return pytest.mark.parametrize("case", others, indirect=True, ids=name_case)(test)
+
+
+def only_triton(test):
+    cases = [each for each in CASES if each[0] == "interpreter" or hasattr(each, "marks")]
+    return pytest.mark.parametrize("case", cases, indirect=True, ids=name_case)(test)
 
 
 def assert_close(actual, expected):
@@ -218,6 +224,42 @@ def test_quantize_rows(case):
     assert (values.float() * scales).isfinite().all(1).tolist() == [True] * 3 + [False] * 2
 
 
+@only_triton
+def test_the_norm_and_swiglu_quantize_as_a_separate_kernel_would(case):
+    if case.kind == "cuda" and torch.cuda.get_device_capability() < (8, 9):
+        pytest.skip("this GPU has no FP8")
+    x = case.random(5, 2240)
+    delta = case.random(5, 2240)
+    weight = case.random(2240)
+    for fused, rows in (
+        (gpu.add_norm_to_fp8(x.clone(), delta, weight, EPS), gpu.add_norm(x, delta, weight, EPS)),
+        (gpu.silu_mul_to_fp8(x), gpu.silu_mul(x)),
+    ):
+        values, scales = gpu.quantize_rows(rows)
+        torch.testing.assert_close(fused[1], scales, rtol=torch.finfo(case.dtype).eps, atol=0)
+        assert (fused[0].float() != values.float()).float().mean() < 0.01
+
+
+@only_triton
+def test_rotating_a_part_of_each_head_matches_transformers(case):
+    x = case.random(5, 11, 96)
+    cosine = case.random(5, 24)
+    sine = case.random(5, 24)
+    heads = x.float().transpose(0, 1)[None]
+    expected, _ = rotate_partly(heads, heads, cosine.float()[None], sine.float()[None])
+    gpu.rotate_heads(x, cosine, sine)
+    assert_close(x, expected[0].transpose(0, 1))
+
+
+@only_triton
+def test_sum_experts(case):
+    outputs = case.random(12, 1056)
+    weights = case.random(4, 3)
+    places = torch.randperm(12, generator=torch.Generator().manual_seed(0)).view(4, 3)
+    expected = (outputs[places].float() * weights[:, :, None].float()).sum(1)
+    assert_close(gpu.sum_experts(outputs, places.to(outputs.device), weights), expected)
+
+
 @pytest.mark.parametrize(("depth", "columns"), [(32, 32), (576, 1120), (3296, 96)])
 @pytest.mark.parametrize(
     ("dtype", "stored"), [(FLOAT32, FLOAT32), (FLOAT32, BFLOAT16), (BFLOAT16, BFLOAT16)]
@@ -302,9 +344,13 @@ def test_triton_compiles_each_kernel_once_for_all_row_counts(capability, monkeyp
         gpu.norm(x, None, 0.0, EPS, x)
         gpu.gate_mul(x, x, is_gelu=True)
         gpu.gate_mul(x, x, is_gelu=False)
+        gpu.rotate_heads(x.view(n_rows, 16, 256), turn, turn)
+        gpu.sum_experts(x, torch.empty(n_rows, 8, dtype=torch.long), turn[:, :8].contiguous())
         if capability >= 89:
             gpu.quantize_rows(x)
-    assert len(compiled) == (8 if capability >= 89 else 7)
+            gpu.add_norm_to_fp8(x, x, weight, EPS)
+            gpu.silu_mul_to_fp8(x)
+    assert len(compiled) == (12 if capability >= 89 else 9)
     for kernel in compiled.values():
         assert f".target sm_{capability}" in kernel.asm["ptx"]
         assert "ld.global.v4" in kernel.asm["ptx"]

@@ -30,8 +30,8 @@ from cluster.engine.batch.padding import pad_rows
 from cluster.engine.device import cublas
 from cluster.engine.device.cpu_features import has_bfloat16_instructions
 from cluster.engine.device.selection import compute_dtype
-from cluster.engine.invariance import bucket_sizes, probing
-from cluster.engine.startup import batching_choice
+from cluster.engine.invariance import probing
+from cluster.engine.startup import batching_choice, expert_choice
 from cluster.engine.startup.record import Startup
 from cluster.engine.startup.self_checks import batch_invariance
 
@@ -245,7 +245,7 @@ def max_chats_per_forward(engine):
 
 
 def test_unpadded_experts_run_one_chat_per_forward_pass(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(bucket_sizes, "enable_expert_padding", lambda *_: False)
+    monkeypatch.setattr(expert_choice, "find_expert_sizes", lambda *_: ())
     engine = load_engine(save_random(tmp_path, "MixtralConfig", {}), dtype="float32")
     assert engine.info.forward == "alone"
     assert engine.info.numerics == "invariant"

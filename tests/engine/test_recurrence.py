@@ -20,7 +20,7 @@ from cluster import Encoding
 from cluster.calls.weight_chunks import pack_into_chunks
 from cluster.engine.device.cpu_features import has_features
 from cluster.engine.kernels.cpu import INSTRUCTION_SETS
-from cluster.engine.kernels.recurrence import chunked, delta_rules, native, pieces
+from cluster.engine.kernels.recurrence import chunked, delta_rules, native, pieces, steps
 from cluster.engine.startup import planning, self_checks
 from cluster.engine.startup.self_checks import reduced_model
 from cluster.rlhf.config import TrainConfig
@@ -121,6 +121,8 @@ def fla(hybrid, monkeypatch):
     monkeypatch.setitem(sys.modules, "fla", package)
     monkeypatch.setitem(sys.modules, "fla.ops.gated_delta_rule", package)
     monkeypatch.setattr(delta_rules, "_list_autotuners", list)
+    monkeypatch.setattr(steps, "convolve_in_triton", steps.convolve)
+    monkeypatch.setattr(steps, "write_outputs_in_triton", steps.write_outputs)
     monkeypatch.setattr(planning, "list_scan_choices", lambda *_: ["fla", "torch"])
     return package
 

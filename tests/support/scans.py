@@ -6,9 +6,11 @@ import torch
 from cluster import Encoding
 from cluster.engine.batch.packing import pack
 from cluster.engine.kernels.attention import Recurrence
-from cluster.engine.kernels.recurrence.layers import SCANS
+from cluster.engine.kernels.recurrence.layers import prepare_scan
 
 CPU = torch.device("cpu")
+CALL_TOKENS = 256
+"""Few enough that a chat needs several calls to fla."""
 
 
 def branching_chats(forks=(1, 2, 40, 63, 64, 65, 128, 255, 256, 257, 300)):
@@ -33,7 +35,7 @@ def run_scan(name, dtype, chats):
     batch = pack(chats, "fast", 1)
     ids = torch.from_numpy(batch.input_ids_T).long()
     inputs = draw(250, 192)[ids], draw(250, 4)[ids], draw(250, 2, 32)[ids]
-    out = SCANS[name](batch, CPU)(*inputs, layer).float().flatten(1)
+    out = prepare_scan(name, batch, CPU, CALL_TOKENS)(*inputs, layer).float().flatten(1)
     return [out[batch.find_rows(i, np.arange(chat.n_tokens))] for i, chat in enumerate(chats)]
 
 

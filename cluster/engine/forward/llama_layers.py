@@ -24,10 +24,10 @@ from torch import Tensor
 
 from cluster.checkpoint.formats import IMAGE_TYPES, get_text_model
 from cluster.engine.batch.padding import map_rows
-from cluster.engine.kernels import Kernels, list_supported_kernels, load_kernels
+from cluster.engine.kernels import Kernels, gpu, list_supported_kernels, load_kernels
 from cluster.engine.kernels.attention import AttentionFn, LayerAttention
 from cluster.engine.weights import lora
-from cluster.engine.weights.fp8 import find_fp8_layers
+from cluster.engine.weights.fp8 import Fp8Linear, find_fp8_layers
 from cluster.engine.weights.merged_linear import Matmul, NativeLinear, can_merge, is_merged, merge
 
 FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3", "Qwen2VLText", "Qwen2_5_VLText")
@@ -96,15 +96,15 @@ class LlamaLayers:
             finish = partial(self._finish_layer, layer)
             delta_TD = map_rows(finish, max_rows, x_TD, attended, spare=attended)
             del attended
-        return self._add_norm(x_TD, delta_TD, body.norm)
+        return self._ops.add_norm(x_TD, delta_TD, body.norm.weight, body.norm.variance_epsilon)
 
     def _project(
         self, layer: _Layer, x_TD: Tensor, delta_TD: Tensor | None, *rotary: Tensor
     ) -> Tensor:
         """Add `delta_TD` to `x_TD`, and return the layer's rotated queries, keys and values."""
-        normed_TD = self._add_norm(x_TD, delta_TD, layer.norm)
         cosine, sine = rotary
-        qkv: Tensor = layer.qkv(normed_TD).view(len(x_TD), -1, layer.head_size)
+        qkv = self._multiply_normed(layer.qkv, x_TD, delta_TD, layer.norm)
+        qkv = qkv.view(len(x_TD), -1, layer.head_size)
         self._ops.rotate(
             qkv, layer.n_kv, cosine, sine, layer.head_norm_weights, layer.head_norm_eps
         )
@@ -112,14 +112,33 @@ class LlamaLayers:
 
     def _finish_layer(self, layer: _Layer, x_TD: Tensor, attended: Tensor) -> Tensor:
         """Add the attention's output to `x_TD`, and return the MLP's output."""
-        return self._run_mlp(layer, self._add_norm(x_TD, layer.output(attended), layer.mlp_norm))
+        gate_up = self._multiply_normed(layer.gate_up, x_TD, layer.output(attended), layer.mlp_norm)
+        return self._run_mlp(layer, gate_up)
 
-    def _add_norm(self, x_TD: Tensor, delta_TD: Tensor | None, norm: Any) -> Tensor:
-        return self._ops.add_norm(x_TD, delta_TD, norm.weight, norm.variance_epsilon)
+    def _multiply_normed(
+        self, linear: Any, x_TD: Tensor, delta_TD: Tensor | None, norm: Any
+    ) -> Tensor:
+        """Add `delta_TD` to `x_TD`, and return `linear` of the normalized sum."""
+        arguments = x_TD, delta_TD, norm.weight, norm.variance_epsilon
+        out: Tensor
+        if self._takes_fp8(linear):
+            out = linear.multiply(*gpu.add_norm_to_fp8(*arguments), x_TD.dtype)
+        else:
+            out = linear(self._ops.add_norm(*arguments))
+        return out
 
-    def _run_mlp(self, layer: _Layer, normed_TD: Tensor) -> Tensor:
-        out_TD: Tensor = layer.down(self._ops.silu_mul(layer.gate_up(normed_TD)))
+    def _run_mlp(self, layer: _Layer, gate_up: Tensor) -> Tensor:
+        down: Any = layer.down
+        out_TD: Tensor
+        if self._takes_fp8(down):
+            out_TD = down.multiply(*gpu.silu_mul_to_fp8(gate_up), gate_up.dtype)
+        else:
+            out_TD = down(self._ops.silu_mul(gate_up))
         return out_TD
+
+    def _takes_fp8(self, linear: Any) -> bool:
+        """Return whether the kernel before `linear` should quantize its input."""
+        return self._ops is gpu and isinstance(linear, Fp8Linear) and linear.rounding.enabled
 
 
 def _attend(layer: _Layer, qkv: Tensor, attend: AttentionFn) -> Tensor:

@@ -28,6 +28,8 @@ ModuleFn = Callable[[Tensor], Tensor]
 Kind = tuple[str, int | None]
 """The class and the width of a module."""
 
+GPU_ONLY_NORMS = ("MixtralRMSNorm", "Qwen2MoeRMSNorm", "Qwen3MoeRMSNorm")
+"""On a CPU, these models spend their time in the experts, and a kernel would only change bits."""
 NORM_OFFSETS = {
     "Gemma2RMSNorm": 1.0,
     "Gemma3RMSNorm": 1.0,
@@ -36,6 +38,7 @@ NORM_OFFSETS = {
     "Qwen3_5RMSNorm": 1.0,
     "Qwen3_5MoeRMSNorm": 1.0,
     "Qwen3NextRMSNorm": 1.0,
+    **dict.fromkeys(GPU_ONLY_NORMS, 0.0),
 }
 """By class, what a norm adds to its weight before it multiplies by it."""
 MLP_CLASSES = (
@@ -78,6 +81,7 @@ def list_supported_modules(module: Any, device: torch.device, dtype: torch.dtype
         return known if dtype in gpu.DTYPES else []
     if device.type != "cpu":
         return []
+    known = [part for part in known if type(part).__name__ not in GPU_ONLY_NORMS]
     return [part for part in known if cpu.supports(dtype, _list_known_widths(part))]
 
 

@@ -34,7 +34,7 @@ from cluster.engine.forward.prefix_cache import CachedForward
 from cluster.engine.forward.transformers_layers import TransformersLayers
 from cluster.engine.invariance import RowProbe
 from cluster.engine.kernels.attention import AttentionFn, LayerAttention, load_backend, tree
-from cluster.engine.kernels.recurrence.layers import SCANS, add_scan
+from cluster.engine.kernels.recurrence.layers import add_scan, prepare_scan
 from cluster.engine.weights.layer_list import count_layers
 from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.progress import heartbeat
@@ -155,7 +155,8 @@ class PackedForward(Forward):
             inputs = upload_together(arrays, device)
             attend = self._prepare_backend(batch, device)
         if self.plan.scan:
-            attend = add_scan(attend, SCANS[self.plan.scan](batch, device))
+            scan = prepare_scan(self.plan.scan, batch, device, self.plan.scan_call_tokens)
+            attend = add_scan(attend, scan)
         return inputs[: len(arrays)], cache.wrap(attend, is_tree) if cache else attend
 
     @torch.inference_mode()

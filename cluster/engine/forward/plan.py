@@ -7,6 +7,12 @@ from typing import Literal
 
 from cluster.engine.forward.module_kernels import ModuleKernels
 from cluster.engine.kernels.recurrence import ScanName
+from cluster.engine.kernels.recurrence.chunked import LIMITED_CALL_TOKENS
+
+_LAYER_FIELDS = (
+    *("fused_kernels", "module_kernels", "has_rotary_kernel", "is_compiled"),
+    *("scan", "experts", "expert_sizes"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,8 +24,12 @@ class Plan:
         numerics: With `invariant`, a chat's result must not depend on its batch.
         fused_kernels: The kernels of this package's fused layers, or None for Transformers' layers.
         module_kernels: The kernels that run the norms and MLPs of Transformers' layers, if any.
+        has_rotary_kernel: Whether a Triton kernel applies those layers' rotary embeddings.
         is_compiled: Whether Transformers' layers run through `torch.compile`.
         scan: The scan that runs the model's recurrent layers, if it has any.
+        scan_call_tokens: The most tokens of one call of the `fla` scan. This changes no bit.
+        experts: The code of `kernels.experts` that runs the experts, or None for Transformers'.
+        expert_sizes: The row counts to which `padded` experts pad their rows, ascending.
         shares_prefixes: Whether a prefix that chats have in common is computed once.
         row_sizes: The bucket sizes: the row counts to which batches are padded, ascending. Without
             any, `invariant` runs one chat in each pass.
@@ -32,8 +42,12 @@ class Plan:
     numerics: Literal["invariant", "fast"] = "fast"
     fused_kernels: str | None = None
     module_kernels: ModuleKernels | None = None
+    has_rotary_kernel: bool = False
     is_compiled: bool = False
     scan: ScanName | None = None
+    scan_call_tokens: int = LIMITED_CALL_TOKENS
+    experts: Literal["grouped", "padded"] | None = None
+    expert_sizes: tuple[int, ...] = ()
     shares_prefixes: bool = True
     row_sizes: tuple[int, ...] = ()
     max_unpadded_rows: int = 0
@@ -45,8 +59,7 @@ class Plan:
 
     def has_layers_of(self, other: Plan) -> bool:
         """Return whether both plans run the same code for the decoder's layers."""
-        names = "fused_kernels", "module_kernels", "is_compiled", "scan"
-        return all(getattr(self, name) == getattr(other, name) for name in names)
+        return all(getattr(self, name) == getattr(other, name) for name in _LAYER_FIELDS)
 
     def __str__(self) -> str:
         layers = "compiled" if self.is_compiled else "Transformers"
@@ -55,6 +68,10 @@ class Plan:
         parts = [f"{layers} layers", f"{self.attention} attention"]
         if self.module_kernels:
             parts[0] += f" with {self.module_kernels}"
+        if self.has_rotary_kernel:
+            parts.insert(1, "triton rotary embeddings")
+        if self.experts:
+            parts.append(f"{self.experts} experts")
         if self.scan:
             parts.append(f"{self.scan} scan")
         parts.append("prefix sharing" if self.shares_prefixes else "no prefix sharing")

@@ -8,14 +8,19 @@ Shape legend: T tokens, R selected rows, D hidden size.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
+from typing import Any
 
 from torch import Tensor
 
 from cluster.engine.batch.padding import replace_forwards, split_matmuls
 from cluster.engine.forward.compiled import UNTRACED_ATTENTION, CompiledLayers
 from cluster.engine.forward.plan import Plan
+from cluster.engine.forward.rotary import build_rotary_forwards
 from cluster.engine.invariance import list_linear_layers
+from cluster.engine.kernels import experts
 from cluster.engine.kernels.attention import IMPLEMENTATION, AttentionFn
 from cluster.engine.kernels.recurrence.layers import route_to_attention
 from cluster.engine.kernels.transformers_attention import set_attention
@@ -28,7 +33,11 @@ class TransformersLayers:
     def __init__(self, model: LoadedModel, plan: Plan) -> None:
         self._module = model.module
         self._recurrent_layers = model.recurrent_layers if plan.scan else ()
-        self._forwards = plan.module_kernels.build_forwards(model) if plan.module_kernels else {}
+        self._forwards = build_expert_forwards(model, plan)
+        if plan.module_kernels:
+            self._forwards |= plan.module_kernels.build_forwards(model)
+        if plan.has_rotary_kernel:
+            self._forwards |= build_rotary_forwards(model.module)
         self._compiled = CompiledLayers(model.module) if plan.is_compiled else None
 
     def compute_pooled(
@@ -61,3 +70,13 @@ class TransformersLayers:
             )
         hidden_TD: Tensor = output.last_hidden_state[0]
         return hidden_TD.index_select(0, rows_R)
+
+
+def build_expert_forwards(model: LoadedModel, plan: Plan) -> dict[Any, Callable[..., Any]]:
+    """Return the `forward` that `plan` gives each module of experts."""
+    if plan.experts is None:
+        return {}
+    run: Callable[..., Tensor] = experts.run_grouped
+    if plan.experts == "padded":
+        run = partial(experts.run_padded, plan.expert_sizes)
+    return {part: partial(run, part) for part in experts.list_experts(model.module)}

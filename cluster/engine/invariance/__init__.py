@@ -17,15 +17,14 @@ could also depend on the batch on a GPU:
 - A sum over few rows uses more threads per row, so the head sums at least 16 rows, in float32.
 - torch's reductions may depend on the row count, so the Triton kernels for norms, rotary embeddings
   and SiLU compute each row independently.
-- An expert's row count depends on the batch, so a mixture of experts runs one conversation per
-  forward pass.
+- An expert's row count depends on the batch, so the grouped matmul is tested at many counts.
 """
 
 from cluster.engine.invariance.bucket_sizes import (
     find_invariant_sizes,
     find_invariant_sizes_lazily,
 )
-from cluster.engine.invariance.experts import has_experts
+from cluster.engine.invariance.experts import are_groups_invariant, find_expert_sizes, has_experts
 from cluster.engine.invariance.probing import GPU_ROW_STEP, RowProbe, candidate_sizes
 from cluster.engine.invariance.weight_layout import (
     list_linear_layers,
@@ -35,7 +34,9 @@ from cluster.engine.invariance.weight_layout import (
 __all__ = [
     "GPU_ROW_STEP",
     "RowProbe",
+    "are_groups_invariant",
     "candidate_sizes",
+    "find_expert_sizes",
     "find_invariant_sizes",
     "find_invariant_sizes_lazily",
     "has_experts",

@@ -9,7 +9,7 @@ import torch
 
 from cluster.checkpoint.formats import list_layer_sizes
 from cluster.engine.device.cpu_features import has_features
-from cluster.engine.invariance.experts import enable_expert_padding, find_expert_widths, has_experts
+from cluster.engine.invariance.experts import find_expert_widths, has_experts, list_routers
 from cluster.engine.invariance.probing import (
     GPU_ANCHOR_ROWS,
     ROW_STEP,
@@ -35,25 +35,24 @@ def find_invariant_sizes(
 
     The sizes go up to about `token_budget`. Each distinct weight shape is tested on random rows at
     every size, or at a sample if no row count matters on a GPU. The result is empty if no size is
-    batch-invariant, or if the model has experts that cannot be padded. The model must then run one
-    conversation per forward pass.
+    batch-invariant. The model must then run one conversation per forward pass. Experts have tests
+    of their own, in `experts.py`.
 
     Args:
         matmuls: The linear layers to check. The default is all those in the decoder of `module`.
     """
-    on_cpu = next(module.parameters()).device.type == "cpu"
-    if has_experts(module) and not (on_cpu and enable_expert_padding(module, token_budget)):
-        return ()
-    if on_cpu:
-        return find_invariant_cpu_sizes(
-            matmuls or list_linear_layers(module.base_model), token_budget, _find_widths(module)
-        )
+    matmuls = matmuls or list_linear_layers(module.base_model)
+    if next(module.parameters()).device.type == "cpu":
+        return find_invariant_cpu_sizes(matmuls, token_budget, _find_widths(module))
+    matmuls = [*matmuls, *list_routers(module)]
     coarse = candidate_sizes("cuda", token_budget)
     fine, sample = list_fine_sizes(coarse[-1])
     tested = tuple(sorted({*coarse, *sample}))
     passed = select_agreeing_sizes(module, tested, matmuls)
     if passed == tested:
         return fine
+    if has_experts(module):  # A router's matmul cannot run in pieces of a tested size.
+        return ()
     agreeing = tuple(size for size in passed if size in coarse)
     return agreeing or select_agreeing_sizes(module, (GPU_ANCHOR_ROWS,), matmuls)
 

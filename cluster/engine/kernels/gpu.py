@@ -16,10 +16,10 @@ from torch import Tensor
 from torch.overrides import handle_torch_function, has_torch_function
 
 from cluster.engine.device.kernel_cache import ensure_triton_cache
-from cluster.engine.kernels.eager import FP8, FP8_MAX, MIN_SCALE
+from cluster.engine.kernels.eager import FP8
 from cluster.engine.kernels.native import has_c_compiler
 
-SOURCES = ("gpu_triton", "gpu_attention")
+SOURCES = ("gpu_triton", "gpu_attention", "gpu_scan")
 DTYPES = (torch.bfloat16, torch.float16, torch.float32)
 HEAD_BLOCK = 8
 SILU_BLOCK = 1024
@@ -36,15 +36,30 @@ def find_missing_requirement() -> str | None:
 
 def add_norm(x_TD: Tensor, delta_TD: Tensor | None, weight_D: Tensor, eps: float) -> Tensor:
     out_TD = torch.empty_like(x_TD)
-    arguments = x_TD, delta_TD, weight_D, out_TD, float(eps)
-    launch(
-        "add_norm",
-        (len(x_TD),),
-        arguments,
-        _build_row_constants(x_TD),
-        in_place=delta_TD is not None,
-    )
+    _launch_add_norm(x_TD, delta_TD, weight_D, eps, out_TD, None)
     return out_TD
+
+
+def add_norm_to_fp8(
+    x_TD: Tensor, delta_TD: Tensor | None, weight_D: Tensor, eps: float
+) -> tuple[Tensor, Tensor]:
+    """Return `quantize_rows` of `add_norm`, from one kernel."""
+    quantized = _allocate_fp8(x_TD, x_TD.shape[1])
+    _launch_add_norm(x_TD, delta_TD, weight_D, eps, *quantized)
+    return quantized
+
+
+def _launch_add_norm(
+    x_TD: Tensor,
+    delta_TD: Tensor | None,
+    weight_D: Tensor,
+    eps: float,
+    out_TD: Tensor,
+    scales_T1: Tensor | None,
+) -> None:
+    arguments = x_TD, delta_TD, weight_D, out_TD, scales_T1, float(eps)
+    constants = _build_row_constants(x_TD)
+    launch("add_norm", (len(x_TD),), arguments, constants, in_place=delta_TD is not None)
 
 
 def rotate(
@@ -55,18 +70,36 @@ def rotate(
     norm_weights: tuple[Tensor, Tensor] | None,
     eps: float,
 ) -> None:
-    heads = qkv[:, :-n_kv]
-    n_rows, n_heads, size = heads.shape
-    block = round_up_to_power_of_two(size // 2)
+    _launch_rotate(qkv[:, :-n_kv], qkv.shape[2], n_kv, cosine_TS, sine_TS, norm_weights, eps)
+
+
+def rotate_heads(x_THS: Tensor, cosine_TW: Tensor, sine_TW: Tensor) -> None:
+    """Apply rotary embeddings in place to the first W values of each head."""
+    heads = x_THS[:, :, : cosine_TW.shape[1]]
+    _launch_rotate(heads, x_THS.shape[2], 0, cosine_TW, sine_TW, None, 0.0)
+
+
+def _launch_rotate(
+    heads: Tensor,
+    size: int,
+    n_kv: int,
+    cosine: Tensor,
+    sine: Tensor,
+    norm_weights: tuple[Tensor, Tensor] | None,
+    eps: float,
+) -> None:
+    n_rows, n_heads, width = heads.shape
+    block = round_up_to_power_of_two(width // 2)
     constants = {
         "N_QUERIES": n_heads - n_kv,
         "N_KEYS": n_kv,
-        "HALF": size // 2,
+        "SIZE": size,
+        "HALF": width // 2,
         "HEAD_BLOCK": HEAD_BLOCK,
         "BLOCK": block,
         "num_warps": count_warps(HEAD_BLOCK * block),
     }
-    arguments = heads, cosine_TS, sine_TS, *(norm_weights or (None, None)), float(eps)
+    arguments = heads, cosine, sine, *(norm_weights or (None, None)), float(eps)
     launch("rotate", (n_rows, -(-n_heads // HEAD_BLOCK)), arguments, constants, in_place=True)
 
 
@@ -74,18 +107,30 @@ def silu_mul(gate_up: Tensor) -> Tensor:
     n_rows = len(gate_up)
     width = gate_up.shape[1] // 2
     out_TI = gate_up.new_empty(n_rows, width)
-    constants = {"WIDTH": width, "BLOCK": SILU_BLOCK, "num_warps": count_warps(SILU_BLOCK)}
-    launch("silu_mul", (n_rows, -(-width // SILU_BLOCK)), (gate_up, out_TI), constants)
+    constants = _build_block_constants(width)
+    launch("silu_mul", (n_rows, -(-width // SILU_BLOCK)), (gate_up, out_TI, None), constants)
     return out_TI
+
+
+def silu_mul_to_fp8(gate_up: Tensor) -> tuple[Tensor, Tensor]:
+    """Return `quantize_rows` of `silu_mul`, from one kernel."""
+    values_TI, scales_T1 = _allocate_fp8(gate_up, gate_up.shape[1] // 2)
+    arguments = gate_up, values_TI, scales_T1
+    launch("silu_mul", (len(gate_up), 1), arguments, _build_row_constants(values_TI))
+    return values_TI, scales_T1
 
 
 def quantize_rows(x_TD: Tensor) -> tuple[Tensor, Tensor]:
     x_TD = x_TD.contiguous()
-    values_TD = torch.empty_like(x_TD, dtype=FP8)
-    scales_T1 = x_TD.new_empty(len(x_TD), 1, dtype=torch.float32)
-    arguments = x_TD, values_TD, scales_T1, FP8_MAX, MIN_SCALE
-    launch("quantize_rows", (len(x_TD),), arguments, _build_row_constants(x_TD))
-    return values_TD, scales_T1
+    quantized = _allocate_fp8(x_TD, x_TD.shape[1])
+    launch("quantize_rows", (len(x_TD),), (x_TD, *quantized), _build_row_constants(x_TD))
+    return quantized
+
+
+def _allocate_fp8(like: Tensor, width: int) -> tuple[Tensor, Tensor]:
+    """Return room for the FP8 values and the scale of each row of `like`."""
+    n_rows = len(like)
+    return like.new_empty(n_rows, width, dtype=FP8), like.new_empty(n_rows, 1, dtype=torch.float32)
 
 
 def can_process(x: Tensor, weight_D: Tensor | None) -> bool:
@@ -99,14 +144,20 @@ def norm(x_TD: Tensor, weight_D: Tensor | None, offset: float, eps: float, out_T
 
 def gate_mul(gate_TI: Tensor, up_TI: Tensor, is_gelu: bool) -> None:
     n_rows, width = gate_TI.shape
-    constants = {
-        "IS_GELU": is_gelu,
-        "WIDTH": width,
-        "BLOCK": SILU_BLOCK,
-        "num_warps": count_warps(SILU_BLOCK),
-    }
+    constants = {"IS_GELU": is_gelu, **_build_block_constants(width)}
     grid = n_rows, -(-width // SILU_BLOCK)
     launch("gate_mul", grid, (gate_TI, up_TI), constants, in_place=True)
+
+
+def sum_experts(outputs_SD: Tensor, places_TE: Tensor, weights_TE: Tensor) -> Tensor:
+    """Return each token's weighted sum of the rows `places_TE` of its experts' outputs."""
+    n_rows, n_taken = places_TE.shape
+    width = outputs_SD.shape[1]
+    out_TD = outputs_SD.new_empty(n_rows, width)
+    constants = {"N_TAKEN": n_taken, **_build_block_constants(width)}
+    grid = n_rows, -(-width // SILU_BLOCK)
+    launch("sum_experts", grid, (outputs_SD, places_TE, weights_TE, out_TD), constants)
+    return out_TD
 
 
 def launch(
@@ -143,6 +194,11 @@ def _build_row_constants(x_TD: Tensor) -> dict[str, int]:
     """Return the launch constants for a kernel in which each Triton program handles one row."""
     block = round_up_to_power_of_two(x_TD.shape[1])
     return {"WIDTH": x_TD.shape[1], "BLOCK": block, "num_warps": count_warps(block)}
+
+
+def _build_block_constants(width: int) -> dict[str, int]:
+    """Return the launch constants for a kernel in which each program handles a part of a row."""
+    return {"WIDTH": width, "BLOCK": SILU_BLOCK, "num_warps": count_warps(SILU_BLOCK)}
 
 
 def count_warps(block: int) -> int:

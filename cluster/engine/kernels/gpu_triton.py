@@ -11,9 +11,14 @@ recompilation: each kernel is compiled once per model. Arithmetic is float32.
 import triton
 import triton.language as tl
 
+from cluster.engine.kernels import eager
+
+FP8_MAX = tl.constexpr(eager.FP8_MAX)
+MIN_SCALE = tl.constexpr(eager.MIN_SCALE)
+
 
 @triton.jit
-def add_norm(x, delta, weight, out, eps, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
+def add_norm(x, delta, weight, out, scales, eps, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
     columns = tl.arange(0, BLOCK)
     inside = columns < WIDTH
     at = tl.program_id(0).to(tl.int64) * WIDTH + columns
@@ -25,7 +30,7 @@ def add_norm(x, delta, weight, out, eps, WIDTH: tl.constexpr, BLOCK: tl.constexp
         row = total.to(tl.float32)
     normed = row * tl.rsqrt(tl.sum(row * row, 0) / WIDTH + eps)
     gain = tl.load(weight + columns, inside, 0.0).to(tl.float32)
-    tl.store(out + at, (normed * gain).to(dtype), inside)
+    _store_row((normed * gain).to(dtype), out + at, scales, inside)
 
 
 @triton.jit
@@ -38,6 +43,7 @@ def rotate(
     eps,
     N_QUERIES: tl.constexpr,
     N_KEYS: tl.constexpr,
+    SIZE: tl.constexpr,
     HALF: tl.constexpr,
     HEAD_BLOCK: tl.constexpr,
     BLOCK: tl.constexpr,
@@ -47,7 +53,7 @@ def rotate(
     columns = tl.arange(0, BLOCK)[None, :]
     in_half = columns < HALF
     inside = in_half & (head < N_QUERIES + N_KEYS)
-    at = heads + (row * (N_QUERIES + 2 * N_KEYS) + head) * (2 * HALF) + columns
+    at = heads + (row * (N_QUERIES + 2 * N_KEYS) + head) * SIZE + columns
     low, high = _load_halves(at, inside, HALF)
     if query_weight is not None:
         factor = tl.rsqrt(tl.sum(low * low + high * high, 1) / (2 * HALF) + eps)[:, None]
@@ -68,13 +74,13 @@ def _load_halves(at, inside, HALF: tl.constexpr):
 
 
 @triton.jit
-def silu_mul(gate_up, out, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
+def silu_mul(gate_up, out, scales, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
     row = tl.program_id(0).to(tl.int64)
     columns = tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
     inside = columns < WIDTH
     gate, up = _load_halves(gate_up + row * (2 * WIDTH) + columns, inside, WIDTH)
     product = gate / (1.0 + tl.exp(-gate)) * up
-    tl.store(out + row * WIDTH + columns, product.to(out.dtype.element_ty), inside)
+    _store_row(product.to(gate_up.dtype.element_ty), out + row * WIDTH + columns, scales, inside)
 
 
 @triton.jit
@@ -103,14 +109,37 @@ def gate_mul(gate, up, IS_GELU: tl.constexpr, WIDTH: tl.constexpr, BLOCK: tl.con
 
 
 @triton.jit
-def quantize_rows(x, values, scales, largest, min_scale, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
-    index = tl.program_id(0).to(tl.int64)
+def quantize_rows(x, values, scales, WIDTH: tl.constexpr, BLOCK: tl.constexpr):
     columns = tl.arange(0, BLOCK)
     inside = columns < WIDTH
-    row = tl.load(x + index * WIDTH + columns, inside, 0.0).to(tl.float32)
-    # The maximum skips NaN and the conversion saturates, so a NaN is passed on in the scale.
-    magnitude = tl.where(row == row, tl.abs(row), float("inf"))
-    scale = tl.maximum(tl.div_rn(tl.max(magnitude, 0), largest), min_scale)
-    tl.store(scales + index, scale)
-    scaled = tl.div_rn(row, scale).to(values.dtype.element_ty)
-    tl.store(values + index * WIDTH + columns, scaled, inside)
+    at = tl.program_id(0).to(tl.int64) * WIDTH + columns
+    _store_row(tl.load(x + at, inside, 0.0), values + at, scales, inside)
+
+
+@triton.jit
+def _store_row(row, at, scales, inside):
+    """Store `row`. With `scales`, it is the program's whole row, and is stored in FP8."""
+    if scales is None:
+        tl.store(at, row, inside)
+    else:
+        wide = row.to(tl.float32)
+        # The maximum skips NaN and the conversion saturates, so a NaN is passed on in the scale.
+        magnitude = tl.where(wide == wide, tl.abs(wide), float("inf"))
+        scale = tl.maximum(tl.div_rn(tl.max(magnitude, 0), FP8_MAX), MIN_SCALE)
+        tl.store(scales + tl.program_id(0), scale)
+        tl.store(at, tl.div_rn(wide, scale).to(at.dtype.element_ty), inside)
+
+
+@triton.jit
+def sum_experts(
+    outputs, places, weights, out, N_TAKEN: tl.constexpr, WIDTH: tl.constexpr, BLOCK: tl.constexpr
+):
+    row = tl.program_id(0).to(tl.int64)
+    columns = tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
+    inside = columns < WIDTH
+    total = tl.zeros([BLOCK], tl.float32)
+    for taken in tl.static_range(N_TAKEN):
+        place = tl.load(places + row * N_TAKEN + taken)
+        weight = tl.load(weights + row * N_TAKEN + taken).to(tl.float32)
+        total += weight * tl.load(outputs + place * WIDTH + columns, inside, 0.0).to(tl.float32)
+    tl.store(out + row * WIDTH + columns, total.to(out.dtype.element_ty), inside)

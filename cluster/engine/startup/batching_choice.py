@@ -83,6 +83,8 @@ def _probe_row_sizes(forward: PackedForward, startup: Startup, max_rows: int) ->
         is_rowwise = forward.plan.fused_kernels == "native"
         sizes, probe = find_invariant_sizes_lazily(model.module, max_rows, matmuls, is_rowwise)
         sizes = probe.confirm(sizes, 1) if sizes else ()
+    elif has_experts(model.module) and not forward.plan.experts:
+        sizes = ()
     else:
         sizes = find_invariant_sizes(model.module, max_rows, matmuls)
     startup.add_seconds("matmul sizes", started)

@@ -15,6 +15,7 @@ from cluster.engine.forward.module_kernels import (
     list_supported_modules,
 )
 from cluster.engine.forward.packed import PackedForward
+from cluster.engine.forward.rotary import list_rotating_modules
 from cluster.engine.kernels import load_module_ops
 from cluster.engine.startup import self_checks
 from cluster.engine.startup.record import Startup
@@ -31,8 +32,10 @@ def select_layers(forward: PackedForward, startup: Startup) -> PackedForward:
     reason = lora.find_unsupported_feature(module) if is_llama_like(module) or has_modules else None
     if choices and model.shares_base and not has_merged_weights(module):
         reason = "the adapter's base model does not use the fused layers"
+    if reason is None and choices:
+        return fuse_layers(forward, startup, choices)
     if reason is None:
-        return fuse_layers(forward, startup, choices) if choices else _add_kernels(forward, startup)
+        return _add_rotary_kernel(_add_kernels(forward, startup), startup)
     if not find_fp8_layers(module):
         startup.record_fallback(f"Using Transformers' layers, which are slower: {reason}")
     return forward
@@ -82,3 +85,13 @@ def _add_kernels(forward: PackedForward, startup: Startup) -> PackedForward:
     if not passed:
         return forward
     return forward.vary(module_kernels=ModuleKernels(name, frozenset(passed)))
+
+
+def _add_rotary_kernel(forward: PackedForward, startup: Startup) -> PackedForward:
+    kernels = forward.plan.module_kernels
+    if not kernels or kernels.name != "triton" or not list_rotating_modules(forward.model.module):
+        return forward
+    if reason := startup.check(self_checks.check_rotary_kernel, forward, startup.max_tokens):
+        startup.record_fallback(f"The rotary kernel is not used: {reason}")
+        return forward
+    return forward.vary(has_rotary_kernel=True)

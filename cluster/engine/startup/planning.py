@@ -9,12 +9,13 @@ tries the next one. CUDA graphs are added last, once the prefix cache exists (`g
 | scan of recurrent layers | native or fla, torch, Transformers without packing |
 | `attention_choice.py` | `tree` and `varlen`, or `tiled`; `eager`, Transformers without packing |
 | `layer_choice.py` | fused with kernels or in plain torch; Transformers' with kernels or without |
+| `expert_choice.py` | grouped on a GPU or padded on a CPU, Transformers' experts |
 | `batching_choice.py` | little padding, `varlen`, no sharing, plain kernels, one chat a pass |
 | images | packed, Transformers without packing |
 | compilation | on if configured, off |
 
-Three steps change the weights' layout, and so come before the checks that depend on it: merging the
-projections, transposing them on a CPU, and padding experts.
+Two steps change the weights' layout, and so come before the checks that depend on it: merging the
+projections, and transposing them on a CPU.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from cluster.engine.forward.plan import Plan
 from cluster.engine.forward.rope_scaling import find_rope_switch_length
 from cluster.engine.forward.tower import find_tower
 from cluster.engine.forward.transformers_forward import TransformersForward
+from cluster.engine.kernels.recurrence.chunked import FLA_CALL_TOKENS
 from cluster.engine.kernels.recurrence.layers import list_scan_choices
 from cluster.engine.startup import self_checks
 from cluster.engine.startup.attention_choice import (
@@ -42,6 +44,7 @@ from cluster.engine.startup.attention_choice import (
     select_attention,
 )
 from cluster.engine.startup.batching_choice import enforce_batch_invariance, select_row_sizes
+from cluster.engine.startup.expert_choice import select_experts
 from cluster.engine.startup.layer_choice import select_layers
 from cluster.engine.startup.record import Startup
 from cluster.engine.weights.fp8 import disable_input_rounding
@@ -97,8 +100,11 @@ def optimize(forward: PackedForward, config: EngineConfig, startup: Startup) -> 
     max_rows = largest_forward(config, model.device, startup.max_tokens)
     if MemoryLimit(config, model.device).n_bytes:  # Unpadded pieces may round differently.
         forward = forward.vary(max_unpadded_rows=max_rows)
+    else:
+        forward = forward.vary(scan_call_tokens=FLA_CALL_TOKENS)
     if config.layers == "auto" and model.n_devices == 1:
         forward = select_layers(forward, startup)
+    forward = select_experts(forward, startup, max_rows)
     forward = select_row_sizes(forward, startup, max_rows)
     forward = enforce_batch_invariance(forward, startup)
     return report_slow_attention(forward, startup)

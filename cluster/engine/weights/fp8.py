@@ -69,16 +69,20 @@ class Fp8Linear(nn.Module):
         self.scales.copy_(scales_O1)
 
     def forward(self, x: Tensor) -> Tensor:
-        values_OI = self.values.view(FP8)
         if not self.rounding.enabled:
-            return linear(x, (values_OI.float() * self.scales).to(x.dtype), self.bias)
+            return linear(x, (self.values.view(FP8).float() * self.scales).to(x.dtype), self.bias)
         x_RI, scales_R1 = self.quantize_rows(x.reshape(-1, self.in_features))
+        return self.multiply(x_RI, scales_R1, x.dtype).view(*x.shape[:-1], self.out_features)
+
+    def multiply(self, x_RI: Tensor, scales_R1: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return the output, in `dtype`, for inputs that are already in FP8."""
+        values_IO = self.values.view(FP8).t()
         out_RO = torch._scaled_mm(
-            x_RI, values_OI.t(), scales_R1, self.scales.view(1, -1), out_dtype=x.dtype
+            x_RI, values_IO, scales_R1, self.scales.view(1, -1), out_dtype=dtype
         )
         if self.bias is not None:
             out_RO += self.bias
-        return out_RO.view(*x.shape[:-1], self.out_features)
+        return out_RO
 
 
 def require_fp8_matmul(device: torch.device, dtype: torch.dtype) -> None:

@@ -28,7 +28,8 @@ def list_changes(plan: Plan) -> dict[str, dict[str, Any]]:
     if plan.fused_kernels not in (None, "torch"):
         changes["fused torch layers"] = {"fused_kernels": "torch"}
     if plan.fused_kernels or plan.module_kernels:
-        changes["Transformers layers"] = {"fused_kernels": None, "module_kernels": None}
+        plain = {"fused_kernels": None, "module_kernels": None, "has_rotary_kernel": False}
+        changes["Transformers layers"] = plain
     if plan.scan not in (None, "torch"):
         changes["torch scan"] = {"scan": "torch"}
     return changes

@@ -108,6 +108,17 @@ def read_counter(name):
     return get_variable(name).value
 
 
+def count_per_layer(engine, chats):
+    """Score `chats` without cache hits, and return the launches per layer and the total waits."""
+    engine.score(chats)
+    engine.prefix_cache.forget()
+    launches = read_counter("launches")
+    waits = read_counter("waits")
+    engine.score(chats)
+    n_layers = engine.model.module.config.get_text_config().num_hidden_layers
+    return (read_counter("launches") - launches) / n_layers, read_counter("waits") - waits
+
+
 def get_variable(name):
     """Return a variable of the emulator, such as `peak_bytes` or `foreign_bytes`."""
     return ctypes.c_longlong.in_dll(ctypes.CDLL("libcuda.so.1"), f"emulated_{name}")

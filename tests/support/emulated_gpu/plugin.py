@@ -6,9 +6,12 @@ import pytest
 from support.emulated_gpu.values import computed_values
 
 from cluster.engine.startup import planning
+from cluster.engine.startup.self_checks import batch_invariance
 
 MAX_PROBED_ROWS = 1024
 """The CPU computes every matmul, so loading probes 4 sizes instead of 64."""
+CROWD_CHATS = 8
+"""The torch scan takes a second for each chat here, and a crowd cannot change emulated rounding."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -17,5 +20,9 @@ def pytest_runtestloop():
         rows = original(config, device, max_tokens)
         return min(rows, MAX_PROBED_ROWS) if device.type == "cuda" else rows
 
-    with computed_values(), patch.object(planning, "largest_forward", largest_forward):
+    with (
+        computed_values(),
+        patch.object(planning, "largest_forward", largest_forward),
+        patch.object(batch_invariance, "CROWD_CHATS", CROWD_CHATS),
+    ):
         return (yield)

@@ -15,7 +15,7 @@ from torch.nn.attention.varlen import AuxRequest
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map
 
-from cluster.engine.kernels import gpu
+from cluster.engine.kernels import eager, gpu
 
 CPU = torch.device("cpu")
 NOT_COMPUTED = (
@@ -54,7 +54,15 @@ def attend(query, key, value, q_bounds, k_bounds, max_q, max_k, *options, **_):
     )
 
 
+def multiply_groups(x, matrices, ends, *_, **__):
+    groups = x.tensor_split(ends[:-1].tolist())
+    return torch.cat(
+        [linear(rows, matrix.T) for rows, matrix in zip(groups, matrices, strict=True)]
+    )
+
+
 OPERATORS = {
+    "aten::_grouped_mm": multiply_groups,
     "aten::linear": linear,
     "aten::mm": lambda a, b: linear(a, b.T),
     "aten::_scaled_mm": lambda a, b, a_scale, b_scale, *_, **__: linear(a, b.T) * a_scale * b_scale,
@@ -66,10 +74,10 @@ def normalize(x, weight, eps):
     return x * torch.rsqrt(x.square().mean(-1, keepdim=True) + eps) * weight
 
 
-def add_norm(x, delta, weight, out, eps, **_):
+def add_norm(x, delta, weight, out, scales, eps, **_):
     if delta is not None:
         x.copy_(x.float() + delta.float())
-    out.copy_(normalize(x.double(), weight, eps))
+    store_rows(normalize(x.double(), weight, eps).to(x.dtype), out, scales)
 
 
 def rotate(heads, cos, sin, q_weight, k_weight, eps, N_QUERIES, N_KEYS, **_):
@@ -81,9 +89,9 @@ def rotate(heads, cos, sin, q_weight, k_weight, eps, N_QUERIES, N_KEYS, **_):
     heads.copy_(x * cos[:, None] + torch.cat([-high, low], -1) * sin[:, None])
 
 
-def silu_mul(gate_up, out, **_):
+def silu_mul(gate_up, out, scales, **_):
     gate, up = gate_up.double().chunk(2, -1)
-    out.copy_(gate / (1 + torch.exp(-gate)) * up)
+    store_rows((gate / (1 + torch.exp(-gate)) * up).to(gate_up.dtype), out, scales)
 
 
 def norm(x, weight, out, offset, eps, **_):
@@ -96,13 +104,24 @@ def gate_mul(gate, up, IS_GELU, **_):
     gate.copy_(activated * up)
 
 
-def quantize_rows(x, values, scales, largest, min_scale, **_):
-    scales.copy_((x.float().abs().amax(-1, keepdim=True) / largest).clamp(min=min_scale))
-    values.copy_(x.float() / scales)
+def quantize_rows(x, values, scales, **_):
+    store_rows(x, values, scales)
+
+
+def store_rows(rows, out, scales):
+    if scales is not None:
+        rows, found = eager.quantize_rows(rows.float())
+        scales.copy_(found)
+    out.copy_(rows)
+
+
+def sum_experts(outputs, places, weights, out, **_):
+    out.copy_((outputs[places].double() * weights[:, :, None]).sum(1))
 
 
 TRITON_KERNELS = tree_kernels.KERNELS | {
-    each.__name__: each for each in (add_norm, rotate, silu_mul, norm, gate_mul, quantize_rows)
+    each.__name__: each
+    for each in (add_norm, rotate, silu_mul, norm, gate_mul, quantize_rows, sum_experts)
 }
 
 

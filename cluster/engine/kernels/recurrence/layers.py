@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
@@ -17,11 +17,15 @@ from cluster.engine.kernels.recurrence import ScanFn, ScanName, chunked, native
 from cluster.engine.kernels.recurrence.delta_rules import is_fla_installed, use_torch_rule
 
 LAYER_CLASSES = ("Qwen3_5GatedDeltaNet", "Qwen3_5MoeGatedDeltaNet", "Qwen3NextGatedDeltaNet")
-SCANS: dict[ScanName, Callable[[Batch, torch.device], ScanFn]] = {
-    "native": native.prepare,
-    "fla": chunked.prepare_fla,
-    "torch": chunked.prepare_torch,
-}
+
+
+def prepare_scan(
+    name: ScanName, batch: Batch, device: torch.device, call_tokens: int = chunked.FLA_CALL_TOKENS
+) -> ScanFn:
+    """Return the scan `name` of `batch`. `call_tokens` limits each call to fla."""
+    if name == "fla":
+        return chunked.prepare_fla(batch, device, call_tokens)
+    return (native.prepare if name == "native" else chunked.prepare_torch)(batch, device)
 
 
 def list_recurrent_layers(module: nn.Module) -> tuple[Any, ...]:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from cluster.engine.batch.packing import Batch, IntArray
@@ -99,6 +100,13 @@ class States:
         name = piece.initial_state
         self._n_uses[name] -= 1
         return self._states[name] if self._n_uses[name] else self._states.pop(name)
+
+    def take_all(self, pieces: Sequence[Piece]) -> Tensor:
+        """Return the initial states of `pieces` in one tensor."""
+        states = [*map(self.take, pieces)]
+        if all(state is states[0] for state in states):  # One kernel serves any number of chats.
+            return states[0].repeat(len(states), 1, 1, 1)
+        return torch.stack(states)
 
     def is_needed(self, piece: Piece) -> bool:
         """Return whether a later piece starts from the final state of `piece`."""

@@ -23,12 +23,14 @@ from cluster.engine.startup.self_checks.attention_kernel import (
 from cluster.engine.startup.self_checks.batch_invariance import check_batch_invariance
 from cluster.engine.startup.self_checks.compiled_layers import check_compiled_layers
 from cluster.engine.startup.self_checks.default_attention import select_transformers_attention
+from cluster.engine.startup.self_checks.experts import check_experts
 from cluster.engine.startup.self_checks.fused_layers import check_fused_layers
 from cluster.engine.startup.self_checks.images import check_images
 from cluster.engine.startup.self_checks.module_kernels import check_module_kernel
 from cluster.engine.startup.self_checks.packing import check_packing, require_transformers_forward
 from cluster.engine.startup.self_checks.prefix_cache import check_prefix_cache
 from cluster.engine.startup.self_checks.reduced_model import count_trial_layers, limit_layers
+from cluster.engine.startup.self_checks.rotary import check_rotary_kernel
 from cluster.engine.startup.self_checks.scan import check_scan
 from cluster.engine.startup.self_checks.trials import (
     MIN_SHARED_TOKENS,
@@ -43,11 +45,13 @@ __all__ = [
     "check_attention_kernel",
     "check_batch_invariance",
     "check_compiled_layers",
+    "check_experts",
     "check_fused_layers",
     "check_images",
     "check_module_kernel",
     "check_packing",
     "check_prefix_cache",
+    "check_rotary_kernel",
     "check_scan",
     "count_trial_layers",
     "explain_error",

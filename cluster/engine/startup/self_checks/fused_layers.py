@@ -21,7 +21,7 @@ from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
 from cluster.engine.forward.llama_layers import list_kernel_choices
 from cluster.engine.forward.packed import PackedForward
 from cluster.engine.forward.plan import Plan
-from cluster.engine.kernels import Kernels, eager, load_kernels
+from cluster.engine.kernels import Kernels, eager, gpu, load_kernels
 from cluster.engine.kernels.transformers_attention import select_exact_attention, set_attention
 from cluster.engine.startup.self_checks.reduced_model import (
     copy_to_float32,
@@ -42,6 +42,9 @@ from cluster.engine.weights.loaded_model import LoadedModel
 
 FP8_MARGIN = 1.02
 """The fused kernels' error in quantizing hidden states to FP8 may be this many times torch's."""
+SCALE_TOLERANCE = 2.0**-7
+"""A row's largest value may round to its neighbour in a kernel that also quantizes it."""
+NORM_EPSILON = 1e-6
 CHAT_TOKENS = 128
 """The maximum number of tokens in each of the self-check's random test conversations."""
 LAYERS_NOISE = 2.0**-8
@@ -113,10 +116,20 @@ def _share_embeddings(reduced: Any, module: Any) -> None:
 
 def _quantizes_like_torch(kernels: Kernels, inputs_ND: Tensor) -> bool:
     """Return whether `kernels` find torch's FP8 scales, and round the inputs as closely."""
-    results = kernels.quantize_rows(inputs_ND), eager.quantize_rows(inputs_ND)
+    cases = [(kernels.quantize_rows(inputs_ND), inputs_ND)]
+    if kernels is gpu:
+        norm = inputs_ND, None, inputs_ND[0], NORM_EPSILON
+        cases.append((gpu.add_norm_to_fp8(*norm), gpu.add_norm(*norm)))
+        cases.append((gpu.silu_mul_to_fp8(inputs_ND), gpu.silu_mul(inputs_ND)))
+    return all(_is_quantized_closely(*case) for case in cases)
+
+
+def _is_quantized_closely(quantized: tuple[Tensor, Tensor], inputs_ND: Tensor) -> bool:
+    results = quantized, eager.quantize_rows(inputs_ND)
     error, baseline = (
         measure_relative_error(values_ND.float() * scales_N1, inputs_ND.float())
         for values_ND, scales_N1 in results
     )
     (_, scales_N1), (_, expected_N1) = results
-    return torch.allclose(scales_N1, expected_N1, atol=0) and error <= FP8_MARGIN * baseline
+    is_scaled = torch.allclose(scales_N1, expected_N1, rtol=SCALE_TOLERANCE, atol=0)
+    return is_scaled and error <= FP8_MARGIN * baseline

@@ -20,7 +20,7 @@ from cluster.engine.forward.packed import PackedForward
 from cluster.engine.kernels.attention import Recurrence
 from cluster.engine.kernels.recurrence import ScanName
 from cluster.engine.kernels.recurrence.delta_rules import run_torch_rule
-from cluster.engine.kernels.recurrence.layers import SCANS, read_recurrence
+from cluster.engine.kernels.recurrence.layers import prepare_scan, read_recurrence
 from cluster.engine.startup.self_checks.trials import (
     MIN_SHARED_TOKENS,
     SCAN_PROMPT_TOKENS,
@@ -74,7 +74,7 @@ def _is_accurate(model: LoadedModel, name: ScanName) -> bool:
         draw(n_rows, 2 * layer.n_value_heads),
         draw(n_rows, layer.n_value_heads, layer.value_size),
     )
-    actual = SCANS[name](batch, model.device)(*inputs, layer)
+    actual = prepare_scan(name, batch, model.device)(*inputs, layer)
     for index, chat in enumerate(chats):
         rows = torch.from_numpy(batch.find_rows(index, np.arange(chat.n_tokens))).to(model.device)
         mixed, gates, output_gate = (x[rows].float() for x in inputs)
