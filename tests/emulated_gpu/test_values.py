@@ -14,6 +14,7 @@ from support.architectures import (
 )
 from support.checkpoints import changed, save_adapter
 from support.emulated_gpu.full_size import list_fallbacks
+from support.encoders import PAIRS, pipeline_scores, save_encoder
 from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unrelated
 from transformers import AutoModelForSequenceClassification
 
@@ -27,6 +28,7 @@ from cluster.engine.forward.plan import Plan
 from cluster.engine.forward.prefix_cache import count_bytes_per_token
 from cluster.engine.kernels import experts, gpu
 from cluster.engine.kernels.attention import varlen
+from cluster.engine.kernels.bidirectional import Sequences
 from cluster.engine.startup.footprint import estimate_footprint_gib
 from cluster.engine.startup.self_checks import check_fused_layers, check_packing
 from cluster.engine.weights.loaded_model import load_decoder
@@ -235,3 +237,22 @@ def test_a_scorer_without_a_service_caches_only_a_few_batches(random_checkpoint)
     caches = OfflineScorer.load(config)._engine.prefix_cache, Engine.load(config).prefix_cache
     n_tokens = [each.max_bytes // count_bytes_per_token(each.layout) for each in caches]
     assert n_tokens == [4 * 1024, 2**22]
+
+
+@pytest.mark.parametrize("family", ["Bert", "DebertaV2", "ModernBert"])
+def test_an_encoder_is_packed_with_the_same_bits_in_any_batch(tmp_path, family):
+    folder = save_encoder(tmp_path, family)
+    engine = load_engine(folder, device="cuda")
+    assert (engine.info.forward, engine.info.fallbacks) == ("packed", ())
+    encodings = engine.encoder.encode_all(PAIRS)
+    together = rewards(engine, encodings)
+    assert together == pytest.approx(pipeline_scores(folder, PAIRS), abs=1e-3)
+    assert alone(engine, encodings[-5:]) == together[-5:]
+
+
+def test_an_encoder_whose_kernel_has_a_small_error_is_padded(tmp_path, monkeypatch):
+    attend = Sequences.attend
+    monkeypatch.setattr(Sequences, "attend", lambda *arguments: 1.01 * attend(*arguments))
+    info = load_engine(save_encoder(tmp_path), device="cuda").info
+    assert info.forward == "padded"
+    assert "differ from Transformers'" in info.fallbacks[0]

@@ -2,8 +2,8 @@
 
 Sequences of similar length share a forward pass. For batch-invariant rewards (`numerics:
 invariant`), the shape of that pass depends only on a sequence's own length, so the same kernels run
-whatever else is in the batch. On a CPU, the BERT family runs without padding instead
-(`packed_bert`).
+whatever else is in the batch. The families that `packed_encoder.py` knows run without
+padding instead.
 
 Shape legend: B sequences of one forward pass, L padded length, K labels.
 """
@@ -24,12 +24,14 @@ from cluster.config import EngineConfig
 from cluster.encoding.encoder import PairEncoder
 from cluster.engine.batch.budget import FORWARDS_PER_STEP
 from cluster.engine.batch.packing import Batch
+from cluster.engine.device.out_of_memory import is_out_of_memory
 from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
 from cluster.engine.forward.interface import Forward
-from cluster.engine.forward.packed_bert import PACKED_TYPES, PackedBert
+from cluster.engine.forward.packed_encoder import PackedEncoder, can_pack
 from cluster.engine.forward.prefix_cache import CachedForward
 from cluster.engine.invariance import list_linear_layers, transpose_weights
 from cluster.engine.kernels.attention.chains import unpack_sequences
+from cluster.engine.kernels.gpu import find_missing_requirement
 from cluster.engine.weights.layer_list import locate_layers
 from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.progress import heartbeat
@@ -44,6 +46,11 @@ FAST_BATCH_FACTOR = 8
 """The factor by which `numerics: fast` raises the token limit of a forward pass. The default,
 batch-invariant mode fills every batch to a fixed size with dummy sequences, so large batches would
 waste work there."""
+CPU_TRIAL_LENGTHS = (5, 23, 70)
+GPU_TRIAL_LENGTHS = (*CPU_TRIAL_LENGTHS, 300)
+"""The last exceeds ModernBERT's window, and the distances that DeBERTa tells apart exactly."""
+GPU_TOLERANCE = 2.0**-11
+"""The kernel's products of float32 values are a few bits less exact than cuBLAS's."""
 
 
 class RowwiseLinear(nn.Linear):
@@ -75,7 +82,8 @@ class EncoderForward(Forward):
         tokens *= FAST_BATCH_FACTOR if config.numerics == "fast" else 1
         self._tokens_per_forward = min(tokens, config.token_budget)
         self._invariance_by_length: dict[int, bool] = {}
-        self.packed: PackedBert | None = None
+        self.packed: PackedEncoder | None = None
+        self.fallbacks: tuple[str, ...] = ()
         # Custom code may pool or mask differently from the architecture that it names.
         has_custom_code = bool(getattr(module.config, "auto_map", None))
         self._is_unbatched = config.numerics == "reference" or has_custom_code
@@ -83,40 +91,58 @@ class EncoderForward(Forward):
             return
         if device.type == "cpu":
             transpose_weights(module)
-            self.packed = self._build_packed_forward()
+        self.packed = self._build_packed_forward()
         if self.packed is None:
             self._prune_last_layer()
             if config.numerics == "invariant":
                 self._make_head_rowwise()
 
-    @torch.inference_mode()
-    def _build_packed_forward(self) -> PackedBert | None:
-        """Build a forward pass that needs no padding, or return None if this model cannot use it.
-
-        The architecture must be supported, and logits on random inputs must be close to those of
-        Transformers. With `numerics: invariant`, they must also be equal alone and in a batch.
-        """
-        if self.model.module.config.model_type not in PACKED_TYPES:
+    def _build_packed_forward(self) -> PackedEncoder | None:
+        """Return a forward pass that needs no padding, or None if this model cannot use it."""
+        module = self.model.module
+        has_kernel = self.model.device.type == "cuda"
+        if not can_pack(module.config, has_kernel):
             return None
-        invariant = self._config.numerics == "invariant"
-        packed = PackedBert(self.model.module, invariant)
+        reason = find_missing_requirement() if has_kernel else None
+        try:
+            if not reason:
+                encoder = self._encoder
+                is_invariant = self._config.numerics == "invariant"
+                packed = PackedEncoder(
+                    module, is_invariant, has_kernel, encoder.separator_id, encoder.max_tokens
+                )
+                reason = self._check_packing(packed)
+        except Exception as error:  # Compilers and drivers raise many types.
+            if is_out_of_memory(error):
+                raise
+            reason = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
+        if not reason:
+            return packed
+        self.fallbacks = (f"The encoder runs in padded batches, which are slower: {reason}",)
+        log.warning("%s", *self.fallbacks)
+        return None
+
+    @torch.inference_mode()
+    def _check_packing(self, packed: PackedEncoder) -> str | None:
+        """Return why `packed` differs from Transformers, or depends on the batch, or None."""
+        is_on_gpu = self.model.device.type == "cuda"
+        if is_on_gpu and not packed.max_rows:
+            return "no matmul size is batch-invariant on this device"
         rng = np.random.default_rng(0)
-        lengths = [min(length, self._encoder.max_tokens) for length in (5, 23, 70)]
+        wanted = GPU_TRIAL_LENGTHS if is_on_gpu else CPU_TRIAL_LENGTHS
+        lengths = [min(length, self._encoder.max_tokens) for length in wanted]
         rows = [rng.integers(0, self._encoder.vocab_size, n, np.int32) for n in lengths]
-        inputs = [self._build_model_inputs(ids[None]) for ids in rows]
-        batched = torch.stack(list(packed.compute_logits(inputs)))
-        unbatched = torch.stack([next(packed.compute_logits([sequence])) for sequence in inputs])
+        batched = packed.compute_logits(rows)
         expected = torch.cat([self._compute_padded_logits([ids], len(ids)) for ids in rows])
         bound = MAX_RELATIVE_ERROR[self.model.dtype]
-        if torch.allclose(batched, expected, bound, bound) and (
-            not invariant or batched.equal(unbatched)
-        ):
-            return packed
-        log.warning(
-            "The padding-free forward pass of the encoder model failed its self-check; using "
-            "padded batches instead, which may be slower. No action is needed."
-        )
-        return None
+        if is_on_gpu:
+            bound = max(bound, GPU_TOLERANCE)
+        if not torch.allclose(batched, expected, bound, bound):
+            return "its packed logits differ from Transformers'"
+        if self._config.numerics != "invariant":
+            return None
+        alone = torch.cat([packed.compute_logits([ids]) for ids in rows])
+        return None if batched.equal(alone) else "its packed logits depend on the batch"
 
     def _prune_last_layer(self) -> None:
         """Save work by running the last layer's final three matmuls on the first token only.
@@ -159,10 +185,7 @@ class EncoderForward(Forward):
     def compute_logits(self, batch: Batch) -> list[Tensor]:
         inputs = list(unpack_sequences(batch))
         if self.packed is not None:
-            logits = self.packed.compute_logits(
-                [self._build_model_inputs(ids[None]) for ids in inputs]
-            )
-            return [logits_K.float() for logits_K in logits]
+            return [*self.packed.compute_logits(inputs).float().cpu()]
         by_shape: dict[tuple[int, int], list[int]] = {}
         for index, ids in enumerate(inputs):
             by_shape.setdefault(self._choose_batch_shape(len(ids)), []).append(index)

@@ -19,7 +19,7 @@ from cluster.engine.device.kernel_cache import ensure_triton_cache
 from cluster.engine.kernels.eager import FP8
 from cluster.engine.kernels.native import has_c_compiler
 
-SOURCES = ("gpu_triton", "gpu_attention", "gpu_scan")
+SOURCES = ("gpu_triton", "gpu_attention", "gpu_scan", "gpu_bidirectional")
 DTYPES = (torch.bfloat16, torch.float16, torch.float32)
 HEAD_BLOCK = 8
 SILU_BLOCK = 1024

@@ -64,6 +64,7 @@ def multiply_groups(x, matrices, ends, *_, **__):
 OPERATORS = {
     "aten::_grouped_mm": multiply_groups,
     "aten::linear": linear,
+    "aten::bmm": lambda a, b: a.double() @ b.double(),
     "aten::mm": lambda a, b: linear(a, b.T),
     "aten::_scaled_mm": lambda a, b, a_scale, b_scale, *_, **__: linear(a, b.T) * a_scale * b_scale,
     "torch_attn::_varlen_attn": attend,
@@ -119,9 +120,34 @@ def sum_experts(outputs, places, weights, out, **_):
     out.copy_((outputs[places].double() * weights[:, :, None]).sum(1))
 
 
+def attend_both_ways(query, key, value, out, tiles, by_query, by_key, places, *others, **_):
+    center, window, scale = others[2:]
+    for row, n_queries, position, first_key, n_keys in tiles.tolist():
+        rows = slice(row, row + n_queries)
+        span = slice(first_key, first_key + n_keys)
+        scores = torch.einsum("qhd,khd->hqk", query[rows].double(), key[span].double())
+        distance = torch.arange(position, position + n_queries)[:, None] - torch.arange(n_keys)
+        if places is not None:
+            place = places[center + distance].long().expand(scores.shape)
+            scores += by_query[:, rows].gather(2, place) + by_key[:, span].gather(2, place.mT).mT
+        if window is not None:
+            scores.masked_fill_(distance.abs() > window, -torch.inf)
+        weights = (scale * scores).softmax(-1)
+        out[rows] = torch.einsum("hqk,khd->qhd", weights, value[span].double()).flatten(1)
+
+
 TRITON_KERNELS = tree_kernels.KERNELS | {
     each.__name__: each
-    for each in (add_norm, rotate, silu_mul, norm, gate_mul, quantize_rows, sum_experts)
+    for each in (
+        add_norm,
+        rotate,
+        silu_mul,
+        norm,
+        gate_mul,
+        quantize_rows,
+        sum_experts,
+        attend_both_ways,
+    )
 }
 
 
