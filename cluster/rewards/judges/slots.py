@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import resource
-from collections import deque
 from collections.abc import Collection
 
 from cluster.config.given import is_given
 from cluster.config.judges import JudgeConfig
 from cluster.rewards.capacity import Capacity
+from cluster.rewards.priority_queue import PriorityQueue
 
 MAX_CONCURRENCY = 256
 """The most requests in flight to a judge without `concurrency`."""
@@ -36,7 +36,7 @@ class Slots:
     def __init__(self, capacity: Capacity) -> None:
         self.capacity = capacity
         self.n_held = 0
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._waiting: PriorityQueue[asyncio.Future[None]] = PriorityQueue()
 
     @property
     def has_waiting(self) -> bool:
@@ -48,13 +48,13 @@ class Slots:
         """Whether the limit has fallen below the number of slots that are held."""
         return self.n_held > self.capacity.limit
 
-    async def acquire(self, is_first: bool = False) -> None:
-        """Wait for a slot, behind the others or else before them."""
+    async def acquire(self, head_start_s: float = 0.0, is_first: bool = False) -> None:
+        """Wait for a slot, in the order of priority or else before all others."""
         turn = asyncio.get_running_loop().create_future()
         if is_first:
-            self._waiting.appendleft(turn)
+            self._waiting.put_first(turn)
         else:
-            self._waiting.append(turn)
+            self._waiting.put(turn, head_start_s)
         self._admit()
         try:
             await turn
@@ -79,7 +79,7 @@ class Slots:
 
     def _admit(self) -> None:
         while self._waiting and self.n_held < self.capacity.limit:
-            turn = self._waiting.popleft()
+            turn = self._waiting.pop()
             if not turn.done():
                 turn.set_result(None)
                 self.n_held += 1

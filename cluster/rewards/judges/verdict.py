@@ -67,13 +67,17 @@ Result = float | RewardError
 
 
 class JudgeCall(NamedTuple):
-    """The options of a scoring call that concern a judge; see `CallOptions`."""
+    """The options of a scoring call that concern a judge; see `CallOptions`.
+
+    `head_start_s` is the priority in the queues of `Rewards`; see `priority_queue.py`.
+    """
 
     deadline: float | None = None
     priority: int = 0
     job: str = ""
     job_name: str = ""
     patience_s: float | None = None
+    head_start_s: float = 0.0
 
 
 class VerdictParser:

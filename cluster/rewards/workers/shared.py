@@ -12,7 +12,6 @@ import contextlib
 import itertools
 import math
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from dataclasses import dataclass, field
 from cluster.data.response import Response
 from cluster.errors import NotReady
 from cluster.rewards.capacity import Capacity, Ticket
+from cluster.rewards.priority_queue import PriorityQueue
 from cluster.rewards.workers.main import MAX_BATCH
 from cluster.rewards.workers.process import GRACE_S, Result, WorkerProcess
 
@@ -63,7 +63,7 @@ class SharedWorker:
         self._process = process
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="rewards")
         self._next: Future[None] | None = None
-        self._queue: deque[_Job] = deque()
+        self._queue: PriorityQueue[_Job] = PriorityQueue()
         self._running: dict[int, _Job] = {}
         self._ids = itertools.count()
         self._n_timeouts = 0
@@ -73,10 +73,13 @@ class SharedWorker:
         """The number of responses that are queued or in flight."""
         return len(self._queue) + len(self._running)
 
-    def submit(self, responses: Sequence[Response]) -> list[Future[Result | None]]:
+    def submit(
+        self, responses: Sequence[Response], head_start_s: float = 0.0
+    ) -> list[Future[Result | None]]:
         """Queue the responses. Cancelling a future also cancels the function's coroutine."""
         jobs = [_Job(response) for response in responses]
-        self._queue.extend(jobs)
+        for job in jobs:
+            self._queue.put(job, head_start_s)
         # A drain may last for a whole run, and further ones would pile up behind it.
         if self._next is None or self._next.running() or self._next.done():
             self._next = self._thread.submit(self._drain)
@@ -90,7 +93,7 @@ class SharedWorker:
                     self._n_timeouts = 0
                 except Exception:  # the pool's own attempt reports the reason
                     while self._queue:
-                        self._queue.popleft().finish(None)
+                        self._queue.pop().finish(None)
                     return
             try:
                 self._exchange(self._process)
@@ -127,7 +130,7 @@ class SharedWorker:
             if is_stuck:
                 process.kill()
                 while self._running:
-                    self._queue.appendleft(self._running.popitem()[1])
+                    self._queue.put_first(self._running.popitem()[1])
                 return
 
     def _settle(self, job: _Job, result: Result | None) -> None:
@@ -138,7 +141,7 @@ class SharedWorker:
         elif result is not None:
             self.capacity.note_success(job.ticket, bool(self._queue))
         elif not job.future.cancelled() and self.capacity.note_timeout(job.ticket):
-            self._queue.appendleft(job)
+            self._queue.put_first(job)
             return
         job.finish(result)
 
@@ -154,7 +157,7 @@ class SharedWorker:
         limit = self.capacity.limit if self._n_timeouts < MAX_TIMEOUTS else 0
         started = []
         while self._queue and len(self._running) < limit:
-            if not (job := self._queue.popleft()).future.cancelled():
+            if not (job := self._queue.pop()).future.cancelled():
                 i = next(self._ids)
                 self._running[i] = job
                 changes[i] = job.response

@@ -72,6 +72,7 @@ class Rewards(PolledParts):
         assert plan is not None, "the Rewards deployment requires a `rewards` config"
         self._plan = plan
         self._policy = config.engine.policy
+        self._scheduler = config.scheduler
         self._sink = RaySink()
         self._metrics = ComponentMetrics(self._sink)
         self._jobs = JobCalls()
@@ -103,7 +104,9 @@ class Rewards(PolledParts):
             stored = record.get() if record else None
             code, _ = stored or (None, "")
             machine = Machine(read_free_bytes=read_free_host_bytes)
-            self._components = Components(self._plan, count, converter, self._host, code, machine)
+            self._components = Components(
+                self._plan, count, converter, self._host, code, machine, self._scheduler
+            )
             if record:
                 self._agree_on_code(record, self._components.functions)
             gc.freeze()  # otherwise large calls make the collector rescan all imported modules
