@@ -54,8 +54,8 @@ class RewardConfig(TracksOmitted):
     making a rule time out. Without one, the sample gets an error instead of a total reward.
     Other failures, such as an outage, always give an error."""
     timeout_s: Positive = 10.0
-    """Timeout of a rule or function for one response, in seconds. A function has 120 s more for
-    its first reward, in which it may load what it needs."""
+    """Timeout of a rule or function for one response, group or batch, in seconds. A function has
+    120 s more for its first reward, in which it may load what it needs."""
     processes: Annotated[int, Interval(ge=1, le=256)] = _PROCESSES
     """Number of subprocesses that run this component's rule or Python function, in each replica of
     the Serve deployment `Rewards`. If it is left out, there is one, but `math` starts up to 8
@@ -76,11 +76,14 @@ class RewardConfig(TracksOmitted):
     """Keyword arguments of the function, or of the class or factory that creates it. For ms-swift
     and slime, they are the attributes of `args`."""
     group: bool = False
-    """Call a batch function with all responses of a group, because it compares them. By default,
-    each of its batches has one response."""
+    """Call a batch function with all responses of a group, because it compares them. Without this
+    or `batch`, each of its batches has one response."""
     when: Mapping[str, Reward] | None = None
     """Compute this rule, function or judge only for samples to which the named rewards give exactly
     these values, as in `{correct: 0}`. For other samples, it adds nothing to the total."""
+    batch: Annotated[int, Interval(ge=1, le=65536)] | None = None
+    """Call the function with up to this many samples of any callers. It gets a list for each
+    argument that differs by sample, such as `response`, and returns a list."""
 
     def __post_init__(self) -> None:
         self._record_omitted()

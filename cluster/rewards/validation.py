@@ -108,6 +108,13 @@ def _find_reward_problems(name: str, config: RewardConfig) -> Iterator[str]:
         )
     if config.call is None and (config.kwargs or config.group):
         yield "`kwargs` and `group` apply only to a function; remove them, or set `call`"
+    if config.call is None and config.batch:
+        yield "`batch` applies only to a function; remove it, or set `call`"
+    if config.batch and config.group:
+        yield (
+            "`batch` mixes the samples of any groups, but `group` passes exactly one group; keep "
+            "`group` if the function compares responses, and otherwise `batch`"
+        )
 
 
 def _find_clip_problems(bounds: Iterable[float] | None) -> Iterator[str]:

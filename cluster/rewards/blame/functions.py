@@ -62,6 +62,8 @@ class FunctionBlame:
         remedy = "check the services that it calls, or increase `timeout_s`"
         if failure.kind == "out_of_memory":
             remedy = "increase `memory_mib`"
+        elif failure.kind == "device_memory":
+            remedy = "leave it more of its GPU's memory"
         return f"the function also fails on other responses; {remedy}"
 
     def _is_caused_by_text(self, response: Response, score: ScoreAlone) -> bool:

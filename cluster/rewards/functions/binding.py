@@ -5,7 +5,9 @@ from __future__ import annotations
 import inspect
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from difflib import get_close_matches
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 from cluster.credentials import map_credentials
@@ -48,18 +50,22 @@ class BoundFunction(NamedTuple):
     """A reward function, ready to be called.
 
     Attributes:
-        score: Returns the reward of a `Response`. It is async if the user's function is.
+        score: Returns the reward of a `Response`. It is async if the user's function is. With
+            `batch`, it also takes a list of responses, and returns an `Outcome` with `members`.
         inputs: The names of the trainer's values that it needs; see `data/trainer_values.py`.
     """
 
-    score: Callable[[Response], Any]
+    score: Callable[[Any], Any]
     inputs: tuple[str, ...] = ()
 
 
 def bind_function(
-    call: str, settings: Mapping[str, Any] | None = None, is_grouped: bool = False
+    call: str,
+    settings: Mapping[str, Any] | None = None,
+    is_grouped: bool = False,
+    is_batched: bool = False,
 ) -> BoundFunction:
-    """Load the function that `call` names, with the reward's `kwargs` and `group` settings.
+    """Load the function that `call` names, with the reward's `kwargs`, `group` and `batch`.
 
     Raises:
         ConfigError: It cannot be imported or created, or needs what the service cannot give.
@@ -72,18 +78,21 @@ def bind_function(
             "remove `group`, or take `completions` as in TRL"
         )
     gets_step = wants_step(function, signature, given)
-    own = _OwnBinding(call, function, signature, given, gets_step)
-    usual = (
-        own
-        if convention is OURS
-        else _TrainerBinding(call, signature, convention, given, is_grouped, gets_step)
-    )
+    own_class = _OwnBatchBinding if is_batched else _OwnBinding
+    own = own_class(call, function, signature, given, gets_step)
+    usual: _OwnBinding | _TrainerBinding = own
+    if convention is not OURS:
+        if is_batched and not convention.is_batched:
+            convention = replace(convention, is_batched=True)
+        takes_several = is_grouped or is_batched
+        usual = _TrainerBinding(call, signature, convention, given, takes_several, gets_step)
     # A row with such a field shows that the parameter is a column of a function in our convention.
     may_be_ours = signature.takes_any or signature.names >= {"response", "messages"}
     columns = signature.names & {*convention.markers[:1]} if may_be_ours else set()
 
     def select(response: Response) -> _OwnBinding | _TrainerBinding:
-        return usual if columns.isdisjoint(response.fields) else own
+        row = response.fields[GROUP_FIELD][0] if is_batched else response
+        return usual if columns.isdisjoint(row.fields) else own
 
     def score(response: Response) -> float:
         binding = select(response)
@@ -95,7 +104,35 @@ def bind_function(
         args, kwargs = binding.build_arguments(response)
         return binding.read(await function(*args, **kwargs), response)
 
+    if is_batched:
+        score_batch = _score_batch_async if is_async(function) else _score_batch
+        score_group = score_async if is_async(function) else score
+        return BoundFunction(partial(score_batch, score_group), usual.inputs)
     return BoundFunction(score_async if is_async(function) else score, usual.inputs)
+
+
+def _score_batch(score_group: Callable[[Response], Any], batch: Response | list[Response]) -> float:
+    return _unwrap(score_group(_to_group(batch)), batch)
+
+
+async def _score_batch_async(
+    score_group: Callable[[Response], Any], batch: Response | list[Response]
+) -> float:
+    return _unwrap(await score_group(_to_group(batch)), batch)
+
+
+def _to_group(batch: Response | list[Response]) -> Response:
+    return Response([], "", {GROUP_FIELD: batch if isinstance(batch, list) else [batch]})
+
+
+def _unwrap(outcome: Outcome, batch: Response | list[Response]) -> float:
+    """Return the outcome of a list, or the reward of a single response. Raises its error."""
+    if isinstance(batch, list):
+        return outcome
+    [result] = outcome.members
+    if isinstance(result, RewardError):
+        raise result
+    return result
 
 
 def _create(
@@ -213,8 +250,24 @@ class _OwnBinding:
         return self._reader.read(result)
 
 
+class _OwnBatchBinding(_OwnBinding):
+    """Passes the same arguments for the members of a batch: a list for each that can differ."""
+
+    def build_arguments(self, response: Response) -> _Arguments:
+        built = map(super().build_arguments, response.fields[GROUP_FIELD])
+        rows = [kwargs for _, kwargs in built]
+        shared = {*self._settings, *[STEP_PARAMETER] * self._gets_step}
+        return [], {
+            name: value if name in shared else [row[name] for row in rows]
+            for name, value in rows[0].items()
+        }
+
+    def read(self, result: Any, response: Response) -> float:
+        return self._reader.read_members(split_batch(result, len(response.fields[GROUP_FIELD])))
+
+
 class _TrainerBinding:
-    """Passes what the function's trainer would. A batch has one response, or one group."""
+    """Passes what the function's trainer would, for one response or for a group or batch."""
 
     def __init__(
         self,
@@ -282,7 +335,7 @@ class _TrainerBinding:
         values = split_batch(result, len(self._list_members(response)))
         if not self._is_grouped:
             return self._reader.read(values[0])
-        return Outcome.of(members=[self._read_member(value) for value in values])
+        return self._reader.read_members(values)
 
     def _find_step(self, rows: Sequence[Inputs], sources: Mapping[str, str]) -> Any:
         """Return the one step of a batch, or `MISSING` if it has none or a column of that name."""
@@ -292,12 +345,6 @@ class _TrainerBinding:
         if reads_column and any(row.get_column(STEP_PARAMETER) is not MISSING for row in rows):
             return MISSING
         return rows[0].step
-
-    def _read_member(self, value: Any) -> float | RewardError:
-        try:
-            return self._reader.read(value)
-        except RewardError as error:
-            return error
 
     def _list_members(self, response: Response) -> Sequence[Response]:
         return response.fields[GROUP_FIELD] if self._is_grouped else [response]

@@ -19,7 +19,7 @@ class Outcome(float):
     Attributes:
         parts: The other numbers that the function returned, by name.
         applies: False if the function declined the sample. The value then has no meaning.
-        members: The result of each response, if the function scored a group.
+        members: The result of each response, if the function scored a group or a batch.
     """
 
     parts: Mapping[str, float] = {}
@@ -65,6 +65,16 @@ class OutcomeReader:
         if self._may_decline and (value is None or (number is not None and math.isnan(number))):
             return Outcome.of(applies=False)
         return Outcome.of(to_finite(value), parts=parts) if parts else to_finite(value)
+
+    def read_members(self, values: Sequence[Any]) -> Outcome:
+        """Return the outcome of a group or a batch, with a reward or an error for each value."""
+        return Outcome.of(members=[self._read_member(value) for value in values])
+
+    def _read_member(self, value: Any) -> float | RewardError:
+        try:
+            return self.read(value)
+        except RewardError as error:
+            return error
 
     def _select_parts(self, result: Mapping[Any, Any]) -> dict[str, float]:
         parts = {}

@@ -39,6 +39,7 @@ from cluster.rewards.functions.outcomes import to_finite
 from cluster.rewards.functions.sources import PinnedImporter, Sources
 from cluster.rewards.functions.user_modules import is_user_file
 from cluster.rewards.rules import make_rule
+from cluster.rewards.workers.batch_loop import BatchLoop
 from cluster.rewards.workers.result_pipe import send_result
 from cluster.types import ErrorKind
 
@@ -63,7 +64,8 @@ class WorkerConfig:
     """What a reward subprocess runs, and its time and memory limits.
 
     It runs the built-in `rule` if that is set. Otherwise it runs the Python function that `call`
-    names, with the reward's `kwargs` and `group`. Its code is `sources`, or else read from disk.
+    names, with the reward's `kwargs`, `group` and `batch`. Its code is `sources`, or else read from
+    disk.
     """
 
     rule: RuleConfig | None
@@ -73,12 +75,21 @@ class WorkerConfig:
     kwargs: Mapping[str, Any] | None = None
     group: bool = False
     sources: Sources | None = None
+    batch: int | None = None
 
     @classmethod
     def from_reward(cls, reward: RewardConfig, sources: Sources | None = None) -> WorkerConfig:
         """Return the config of a rule's or a function's workers."""
-        limits = reward.timeout_s, reward.memory_mib
-        return cls(reward.rule, reward.call or "", *limits, reward.kwargs, reward.group, sources)
+        return cls(
+            reward.rule,
+            reward.call or "",
+            reward.timeout_s,
+            reward.memory_mib,
+            reward.kwargs,
+            reward.group,
+            sources,
+            reward.batch,
+        )
 
 
 def main(connection: Connection, parent: int) -> None:
@@ -87,7 +98,8 @@ def main(connection: Connection, parent: int) -> None:
     The worker first receives a `WorkerConfig`. It replies with whether its results will arrive in
     order, `BoundFunction.inputs` and the files that it read, or with a ConfigError. It then
     receives pairs of the extra seconds for loading and responses by index, and sends one
-    `IndexedResult` for each response. Standard output and standard error are the parent's.
+    `IndexedResult` for each response. With `batch`, a list of responses may take the place of one,
+    and its result has `members`. Standard output and standard error are the parent's.
     """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
@@ -101,7 +113,7 @@ def main(connection: Connection, parent: int) -> None:
         importer.install()
     try:
         function, inputs = (
-            bind_function(config.call, config.kwargs, config.group)
+            bind_function(config.call, config.kwargs, config.group, bool(config.batch))
             if config.rule is None
             else BoundFunction(make_rule(config.rule))
         )
@@ -110,9 +122,12 @@ def main(connection: Connection, parent: int) -> None:
         return
     if config.rule is not None:  # a function could catch the error, so its parent watches it
         _limit_further_memory(config.memory_mib * 2**20)
-    is_async = inspect.iscoroutinefunction(function)
+    is_async = inspect.iscoroutinefunction(function) and not config.batch
     shield.finish_loading()
     send((not is_async, inputs, importer.finish_loading()))
+    if config.batch:
+        BatchLoop(function, importer.calling, _to_reward_error).serve(connection, send)
+        return
     if is_async:
         _AsyncCalls(function, config.timeout_s, send, importer.calling).serve(connection)
         return

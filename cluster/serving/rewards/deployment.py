@@ -28,6 +28,7 @@ from cluster.encoding.tokenizer import import_transformers_without_torch
 from cluster.engine.device.free_host_memory import read_free_host_bytes
 from cluster.errors import Cancelled, NotApplicable, RevisionChanged, RewardError
 from cluster.rewards.components import Components
+from cluster.rewards.function_calls import Pool
 from cluster.rewards.functions.sources import list_edited
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.plan import (
@@ -35,7 +36,6 @@ from cluster.rewards.plan import (
     list_judge_credentials,
 )
 from cluster.rewards.workers.machine import Machine
-from cluster.rewards.workers.pool import WorkerPool
 from cluster.runtime.ray_patches import use_single_event_loop
 from cluster.runtime.ray_variables import drop_ray_defaults
 from cluster.serving.batching.job_calls import JobCalls
@@ -131,7 +131,7 @@ class Rewards(PolledParts):
         self._agree_on_code(record, pools, error)
 
     def _agree_on_code(
-        self, record: CodeRecord, pools: Mapping[str, WorkerPool], error: str = ""
+        self, record: CodeRecord, pools: Mapping[str, Pool], error: str = ""
     ) -> None:
         """Use `pools`, unless another replica has already stored other code."""
         own = {name: pool.sources for name, pool in pools.items()}
