@@ -84,6 +84,9 @@ class RewardConfig(TracksOmitted):
     batch: Annotated[int, Interval(ge=1, le=65536)] | None = None
     """Call the function with up to this many samples of any callers. It gets a list for each
     argument that differs by sample, such as `response`, and returns a list."""
+    gpus: Annotated[float, Interval(ge=0, le=64)] = 0.0
+    """GPUs for each of the function's `processes`: a fraction of one, or a whole number. They are
+    reserved from Ray, or taken from `replica.shared_gpus`. The function sleeps with the service."""
 
     def __post_init__(self) -> None:
         self._record_omitted()

@@ -110,6 +110,10 @@ def _find_reward_problems(name: str, config: RewardConfig) -> Iterator[str]:
         yield "`kwargs` and `group` apply only to a function; remove them, or set `call`"
     if config.call is None and config.batch:
         yield "`batch` applies only to a function; remove it, or set `call`"
+    if config.call is None and config.gpus:
+        yield "`gpus` applies only to a function; remove it, or set `call`"
+    if config.gpus > 1 and config.gpus % 1:
+        yield f"`gpus` is {config.gpus:g}; write a fraction below 1, or a whole number"
     if config.batch and config.group:
         yield (
             "`batch` mixes the samples of any groups, but `group` passes exactly one group; keep "

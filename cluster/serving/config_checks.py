@@ -18,6 +18,7 @@ from cluster.config import ALL_GPUS, ClusterConfig, EngineConfig, ReplicaConfig,
 from cluster.config.model_choice import describe_missing_model
 from cluster.data.transforms import check as check_transforms
 from cluster.errors import ConfigError
+from cluster.rewards.gpu_layout import GpuLayout, has_gpu_functions
 from cluster.rewards.plan import needs_model
 from cluster.rewards.validation import find_reward_problems as reward_problems
 from cluster.runtime.names import STOP_COMMAND
@@ -170,6 +171,11 @@ def find_counter_warnings(config: ClusterConfig, block: Mapping[str, Any]) -> It
         )
 
 
+def may_use_gpus(config: ClusterConfig) -> bool:
+    """Return whether a service has a model or a function with `gpus`, which share and sleep."""
+    return needs_model(config) or has_gpu_functions(config.rewards)
+
+
 def shares_all_gpus(config: ReplicaConfig) -> bool:
     """Return whether the replicas take all GPUs, whose number only the cluster knows."""
     return tuple(config.shared_gpus) == (ALL_GPUS,)
@@ -307,6 +313,12 @@ def _find_shared_gpu_problems(config: ClusterConfig) -> Iterator[str]:
         yield (
             f"replica.shared_gpus is {ids}, so two replicas could take the same GPU; list either "
             "indices or complete UUIDs"
+        )
+    layout = GpuLayout.of(config.rewards)
+    if len(ids) < layout.n_gpus and not shares_all_gpus(config.replica):
+        yield (
+            f"{layout.describe()}, but replica.shared_gpus names {len(ids)}; name more, or lower "
+            "`gpus` or `processes`"
         )
     for name, is_set, remedy in (
         ("a numbered engine.device", ":" in engine.device, "set it to cuda"),

@@ -42,7 +42,7 @@ def write(tmp_path, monkeypatch):
 @pytest.fixture
 def score(write):
     def score(code, chat=("Add.", " 12\n"), fields=ROW, **settings):
-        function, inputs = bind_function(write(code), settings)
+        function, inputs, _ = bind_function(write(code), settings)
         result = function(prepare_response(parse_response(chat, fields), chat, inputs))
         return asyncio.run(result) if inspect.isawaitable(result) else result
 

@@ -52,7 +52,7 @@ def make_response(inputs, fields):
 
 
 def score(call, fields, **settings):
-    function, inputs = bind_function(call, settings)
+    function, inputs, _ = bind_function(call, settings)
     return function(make_response(inputs, fields))
 
 
@@ -96,7 +96,7 @@ def test_a_column_and_a_setting_win(write, code):
 
 def test_a_group_gets_one_step_but_a_column_as_a_list(write):
     code = "def f(completions, step): return step if isinstance(step, list) else [-step] * 2"
-    function, inputs = bind_function(write(code), is_grouped=True)
+    function, inputs, _ = bind_function(write(code), is_grouped=True)
 
     def score_group(*rows):
         members = [make_response(inputs, row) for row in rows]

@@ -41,6 +41,63 @@ class Lengths:
         return [math.nan if each == "nan" else len(each) for each in response if each != "drop"]
 
 
+class Sleeper(Lengths):
+    """It fails if it is called during sleep, and cannot wake while `folder` has a file `full`."""
+
+    is_asleep = False
+
+    def __call__(self, response):
+        assert not self.is_asleep
+        return super().__call__(response)
+
+    def sleep(self):
+        record(self.folder, "sleep")
+        self.is_asleep = True
+
+    def wake(self):
+        if Path(self.folder, "full").exists():
+            raise OutOfMemoryError
+        record(self.folder, "wake")
+        self.is_asleep = False
+
+
+class NeverWakes(Lengths):
+    def sleep(self):
+        pass
+
+
+class OnDevice:
+    """Holds `mib` of GPU memory, and needs as much again for each response of a batch."""
+
+    def __init__(self, mib):
+        import torch
+
+        self.weights = torch.empty(mib * 2**20, dtype=torch.uint8, device="cuda")
+
+    def __call__(self, response):
+        import torch
+
+        torch.empty(len(response), len(self.weights), dtype=torch.uint8, device="cuda")
+        return [{"score": len(each), **self.measure(response)} for each in response]
+
+    def measure(self, response):
+        return {"n_samples": len(response), "mib_in_sleep": getattr(self, "mib_in_sleep", -1)}
+
+    def sleep(self):
+        self.n_bytes = len(self.weights)
+        del self.weights
+
+    def wake(self):
+        import torch
+
+        self.mib_in_sleep = torch.cuda.memory_reserved() / 2**20
+        self.weights = torch.empty(self.n_bytes, dtype=torch.uint8, device="cuda")
+
+
+def visible_gpu(response):
+    return int(os.environ["CUDA_VISIBLE_DEVICES"])
+
+
 def list_pids(folder):
     return [int(line) for line in Path(folder, "pids").read_text().split()]
 

@@ -16,11 +16,10 @@ from cluster.config.loader import merged
 from cluster.errors import ConfigError
 from cluster.launch.serve.running_keys import fetch_target_digests
 from cluster.launch.serve.serve_config import get_user_config, iter_reward_apps, update_block
-from cluster.rewards.plan import needs_model
 from cluster.runtime import ray_private
 from cluster.runtime.names import INGRESS
 from cluster.runtime.serve_calls import guard_serve_call
-from cluster.serving.config_checks import find_regrouping_problem
+from cluster.serving.config_checks import find_regrouping_problem, may_use_gpus
 from cluster.serving.http.api_keys import ADMIN_KEY_DIGESTS_SETTING, KEY_DIGESTS_SETTING
 
 
@@ -45,7 +44,7 @@ def keep_running_settings(schema: ServeDeploySchema, dropped: Collection[str]) -
         if old is None:
             continue
         stops_sharing = old.replica.shared_gpus and not config.replica.shared_gpus
-        if stops_sharing and needs_model(config) and "shared_gpus" not in dropped:
+        if stops_sharing and may_use_gpus(config) and "shared_gpus" not in dropped:
             raise ConfigError(
                 f"application {name!r} shares a trainer's GPUs, but the new config does not; pass "
                 f"--shared-gpus {','.join(map(str, old.replica.shared_gpus))} again, or "

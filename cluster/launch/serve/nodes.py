@@ -17,6 +17,7 @@ from cluster.errors import ConfigError
 from cluster.launch.serve.environment import SERVICE_MODULES
 from cluster.launch.serve.paths import compare_paths, list_paths, make_path_reader
 from cluster.launch.serve.serve_config import iter_reward_apps
+from cluster.rewards.gpu_layout import has_gpu_functions
 from cluster.rewards.plan import needs_model
 from cluster.runtime.names import REPLICA, REWARDS
 from cluster.runtime.placement import (
@@ -109,7 +110,14 @@ def _assign_paths(
     # The Ingress and the client actors read the model's tokenizer.
     if has_proxy and must_identify_callers(config.http, app.model_dump(exclude_unset=True)):
         assigned |= {node["NodeID"]: paths[REPLICA] for node in heads}
-    return assigned | {n["NodeID"]: [*paths[REPLICA], *paths[REWARDS]] for n in labelled or heads}
+    if not has_gpu_functions(config.rewards):
+        everything = [*paths[REPLICA], *paths[REWARDS]]
+        return assigned | {node["NodeID"]: everything for node in labelled or heads}
+    assigned |= {node["NodeID"]: paths[REPLICA] for node in labelled or heads}
+    for node in _list_replica_nodes(config, nodes) if config.replica.shared_gpus else nodes:
+        if node["Resources"].get("GPU"):
+            assigned[node["NodeID"]] = [*assigned.get(node["NodeID"], ()), *paths[REWARDS]]
+    return assigned
 
 
 def _list_replica_nodes(config: ClusterConfig, nodes: list[Node]) -> list[Node]:

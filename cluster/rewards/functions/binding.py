@@ -53,10 +53,12 @@ class BoundFunction(NamedTuple):
         score: Returns the reward of a `Response`. It is async if the user's function is. With
             `batch`, it also takes a list of responses, and returns an `Outcome` with `members`.
         inputs: The names of the trainer's values that it needs; see `data/trainer_values.py`.
+        target: The user's callable, which for a class is its instance.
     """
 
     score: Callable[[Any], Any]
     inputs: tuple[str, ...] = ()
+    target: Any = None
 
 
 def bind_function(
@@ -107,8 +109,8 @@ def bind_function(
     if is_batched:
         score_batch = _score_batch_async if is_async(function) else _score_batch
         score_group = score_async if is_async(function) else score
-        return BoundFunction(partial(score_batch, score_group), usual.inputs)
-    return BoundFunction(score_async if is_async(function) else score, usual.inputs)
+        return BoundFunction(partial(score_batch, score_group), usual.inputs, function)
+    return BoundFunction(score_async if is_async(function) else score, usual.inputs, function)
 
 
 def _score_batch(score_group: Callable[[Response], Any], batch: Response | list[Response]) -> float:

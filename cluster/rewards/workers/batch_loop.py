@@ -1,4 +1,4 @@
-"""The loop of a worker process whose function takes batches."""
+"""The loop of a worker process whose function takes batches, or runs on a GPU."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from typing import Any
 
 from cluster.errors import RewardError
 from cluster.rewards.functions.outcomes import to_finite
+from cluster.rewards.functions.sleep_methods import SleepMethods
 from cluster.rewards.workers.device import (
     is_device_broken,
     is_out_of_device_memory,
     make_device_memory_error,
+    release_cached_memory,
 )
 
 
@@ -25,6 +27,7 @@ class BatchLoop:
 
     Args:
         score: Scores a response, or a list of them.
+        methods: Each runs when its name arrives as an input. The result is 1, or 0 without it.
         calling: The context of each call.
         to_error: Converts the function's exceptions.
     """
@@ -32,10 +35,12 @@ class BatchLoop:
     def __init__(
         self,
         score: Callable[[Any], Any],
+        methods: SleepMethods,
         calling: Callable[[], AbstractContextManager[None]],
         to_error: Callable[[BaseException], RewardError],
     ) -> None:
         self._score = score
+        self._methods = methods
         self._calling = calling
         self._to_error = to_error
         self._loop = asyncio.new_event_loop()
@@ -51,11 +56,20 @@ class BatchLoop:
 
     def _run(self, work: Any) -> float | RewardError:
         try:
+            if isinstance(work, str):
+                return self._run_method(work)
             return to_finite(self._wait_for(self._score(work)))
         except BaseException as error:
             if is_out_of_device_memory(error):
                 return make_device_memory_error()
             return self._to_error(error)
+
+    def _run_method(self, name: Any) -> float:
+        if name not in self._methods:
+            return 0.0
+        self._wait_for(self._methods[name]())
+        release_cached_memory()
+        return 1.0
 
     def _wait_for(self, value: Any) -> Any:
         return self._loop.run_until_complete(value) if inspect.isawaitable(value) else value

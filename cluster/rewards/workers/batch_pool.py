@@ -1,4 +1,4 @@
-"""The worker processes of a function with `batch`, which take their samples from one queue."""
+"""The worker processes of a function with `batch` or `gpus`, which share one queue."""
 
 from __future__ import annotations
 
@@ -21,11 +21,21 @@ from cluster.rewards.workers.process import Result, WorkerProcess
 
 
 class BatchPool:
-    """Scores the responses of all calls in batches. `WorkerPool` describes the interface."""
+    """Scores the responses of all calls in batches. `WorkerPool` describes the interface.
+
+    `devices` has the GPUs of each process. If it is empty, they see those of this process.
+    """
 
     capacities: Sequence[Capacity] = ()
 
-    def __init__(self, config: WorkerConfig, processes: int, on_result: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        config: WorkerConfig,
+        processes: int,
+        on_result: Callable[[], None],
+        devices: Sequence[Sequence[str]] = (),
+    ) -> None:
+        self._devices = devices or [()] * processes
         self._config = config
         self._create_process = partial(WorkerProcess, on_result=on_result, first_call=FirstCall())
         self._shared = SharedState(config.call, config.batch or 1, processes)
@@ -40,18 +50,24 @@ class BatchPool:
     def warm_up(self) -> None:
         """Start all processes, so that no batch waits for a model to load. Raises ConfigError."""
         first, *others = self._workers
-        process = first.warm_up(self._make_starter(self._config)).result()
+        process = first.warm_up(self._make_starter(self._config, 0)).result()
         self.inputs = process.inputs
         self.sources = process.sources or self.sources
         self.digest = digest_sources(self.sources)
         pinned = replace(self._config, sources=self.sources)
-        first.start_process = self._make_starter(pinned)
-        starts = [worker.warm_up(self._make_starter(pinned)) for worker in others]
+        first.start_process = self._make_starter(pinned, 0)
+        starts = [
+            worker.warm_up(self._make_starter(pinned, i)) for i, worker in enumerate(others, 1)
+        ]
         for start in starts:
             start.result()
 
-    def _make_starter(self, config: WorkerConfig) -> Callable[[], WorkerProcess]:
-        return partial(self._create_process, config)
+    def _make_starter(self, config: WorkerConfig, index: int) -> Callable[[], WorkerProcess]:
+        return partial(self._create_process, replace(config, devices=tuple(self._devices[index])))
+
+    async def set_sleep_level(self, level: int) -> None:
+        """Put all processes to sleep, or wake them at level 0. Raises NotReady."""
+        await asyncio.gather(*(worker.set_sleep_level(level) for worker in self._workers))
 
     async def results(
         self,

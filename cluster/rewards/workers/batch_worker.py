@@ -6,6 +6,7 @@ as for any function. A caller's deadline never ends the process, which works for
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections import deque
@@ -53,6 +54,8 @@ class BatchWorker:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="rewards")
         self._next: Future[None] | None = None
         self._process: WorkerProcess | None = None
+        self._requested_level = 0
+        self._level = 0
         self._retries: list[list[Job]] = []
         self._neighbours: list[Response] = []
         """The responses of the latest failed batch, among which controls are chosen."""
@@ -74,8 +77,31 @@ class BatchWorker:
         if self._next is None or self._next.running() or self._next.done():
             self._next = self._thread.submit(self._drain)
 
+    async def set_sleep_level(self, level: int) -> None:
+        """Finish the running batches and free the GPU, or wake at level 0. Raises NotReady."""
+        if level == self._requested_level == self._level:
+            return
+        self._requested_level = level
+        await asyncio.wrap_future(self._thread.submit(self._apply_level, level))
+        self.notify()
+
+    def _apply_level(self, level: int) -> None:
+        process = self._process
+        if process and not process.killed:
+            if level > 1:
+                process.kill()
+            elif level != self._level:
+                process.run_method("sleep" if level else "wake")
+        if not level:
+            self._get_process()
+        self._level = level
+
+    @property
+    def _is_awake(self) -> bool:
+        return not (self._requested_level or self._level)
+
     def _drain(self) -> None:
-        while jobs := self._take():
+        while self._is_awake and (jobs := self._take()):
             try:
                 if len(jobs) == 1:
                     self._score_lone(jobs[0])
@@ -96,7 +122,8 @@ class BatchWorker:
     def _take_ahead(self) -> list[Job]:
         """Return the next batch, unless it could still fill up, or serve another process."""
         shared = self._shared
-        if self._retries or len(shared.queue) < self._size.limit * shared.n_workers:
+        is_plenty = len(shared.queue) >= self._size.limit * shared.n_workers
+        if self._retries or not is_plenty or not self._is_awake:
             return []
         return shared.queue.take(self._size.limit)
 

@@ -5,6 +5,7 @@ Nothing here imports torch or initializes CUDA, because the function may use nei
 
 from __future__ import annotations
 
+import gc
 import sys
 from typing import Any
 
@@ -42,6 +43,13 @@ def is_device_broken() -> bool:
     except RuntimeError:
         return True
     return False
+
+
+def release_cached_memory() -> None:
+    """Return the memory that torch keeps for later tensors to the GPU."""
+    if cuda := _find_cuda():
+        gc.collect()
+        cuda.empty_cache()
 
 
 def _find_cuda() -> Any:

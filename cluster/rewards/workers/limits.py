@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import psutil
@@ -76,6 +77,13 @@ class FunctionLimits:
         if first_call.seconds is not None:
             was_slow = self._longest_s >= first_call.seconds / 2
             self._is_loaded = was_slow or self._n_rewards >= MAX_LOADING_REWARDS
+
+    @contextlib.contextmanager
+    def moving_weights(self) -> Iterator[None]:
+        """Count what the process gains or loses within the block as a part of what it loaded."""
+        before = _measure_memory(self._process)
+        yield
+        self._imported += _measure_memory(self._process) - before
 
     def check_memory(self) -> None:
         """Raise MemoryError if the process or one of its descendants holds too much memory."""

@@ -36,6 +36,7 @@ from cluster.errors import (
 from cluster.rewards.functions.binding import BoundFunction, bind_function
 from cluster.rewards.functions.children import SignalShield
 from cluster.rewards.functions.outcomes import to_finite
+from cluster.rewards.functions.sleep_methods import find_sleep_methods
 from cluster.rewards.functions.sources import PinnedImporter, Sources
 from cluster.rewards.functions.user_modules import is_user_file
 from cluster.rewards.rules import make_rule
@@ -65,7 +66,7 @@ class WorkerConfig:
 
     It runs the built-in `rule` if that is set. Otherwise it runs the Python function that `call`
     names, with the reward's `kwargs`, `group` and `batch`. Its code is `sources`, or else read from
-    disk.
+    disk. With `has_gpus`, it can sleep. It sees the GPUs `devices`, or else its parent's.
     """
 
     rule: RuleConfig | None
@@ -76,6 +77,13 @@ class WorkerConfig:
     group: bool = False
     sources: Sources | None = None
     batch: int | None = None
+    has_gpus: bool = False
+    devices: tuple[str, ...] = ()
+
+    @property
+    def needs_batch_pool(self) -> bool:
+        """Whether it runs in a `BatchPool`, which never starts a process to test a failure."""
+        return bool(self.batch) or self.has_gpus
 
     @classmethod
     def from_reward(cls, reward: RewardConfig, sources: Sources | None = None) -> WorkerConfig:
@@ -89,6 +97,7 @@ class WorkerConfig:
             reward.group,
             sources,
             reward.batch,
+            reward.gpus > 0,
         )
 
 
@@ -112,21 +121,22 @@ def main(connection: Connection, parent: int) -> None:
         shield.install()
         importer.install()
     try:
-        function, inputs = (
+        function, inputs, target = (
             bind_function(config.call, config.kwargs, config.group, bool(config.batch))
             if config.rule is None
             else BoundFunction(make_rule(config.rule))
         )
+        methods = find_sleep_methods(config.call, target) if config.has_gpus else {}
     except ConfigError as error:
         send(error)
         return
     if config.rule is not None:  # a function could catch the error, so its parent watches it
         _limit_further_memory(config.memory_mib * 2**20)
-    is_async = inspect.iscoroutinefunction(function) and not config.batch
+    is_async = inspect.iscoroutinefunction(function) and not config.needs_batch_pool
     shield.finish_loading()
     send((not is_async, inputs, importer.finish_loading()))
-    if config.batch:
-        BatchLoop(function, importer.calling, _to_reward_error).serve(connection, send)
+    if config.needs_batch_pool:
+        BatchLoop(function, methods, importer.calling, _to_reward_error).serve(connection, send)
         return
     if is_async:
         _AsyncCalls(function, config.timeout_s, send, importer.calling).serve(connection)

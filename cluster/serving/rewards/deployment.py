@@ -40,7 +40,9 @@ from cluster.runtime.ray_patches import use_single_event_loop
 from cluster.runtime.ray_variables import drop_ray_defaults
 from cluster.serving.batching.job_calls import JobCalls
 from cluster.serving.polled_parts import PolledParts
+from cluster.serving.rewards.gpus import select_devices
 from cluster.serving.rewards.hosted_judge import HostedBackend
+from cluster.serving.rewards.sleep_follower import SleepFollower
 from cluster.serving.scoring.batcher_client import BatcherClient
 from cluster.serving.scoring.components.app_scorers import AppScorers
 from cluster.serving.scoring.components.component_call import ComponentCall, RetryBudget
@@ -48,8 +50,10 @@ from cluster.serving.scoring.components.rewards_client import PLAN_CHANGED_MESSA
 from cluster.serving.scoring.components.rewards_request import RewardsRequest
 from cluster.serving.stamp import from_bytes, to_bytes
 from cluster.serving.state.code_record import CodeRecord
+from cluster.serving.state.function_sleep import FunctionSleepRecord
 from cluster.serving.state.job_workplace import enter_workplace
 from cluster.serving.state.release import record_release
+from cluster.serving.state.sleeping import ASLEEP_MESSAGE, ReplicaSyncState
 from cluster.serving.telemetry.metrics import ComponentMetrics
 from cluster.serving.telemetry.ray_metrics import RaySink
 from cluster.types import Component
@@ -81,6 +85,8 @@ class Rewards(PolledParts):
         self._code_key = ""
         self._load_error = ""
         self._is_checked = False
+        self._devices = select_devices(config)
+        self._sleep = self._create_follower() if self._devices else None
         if not any(HIDDEN_PREFIX in text for text in list_judge_credentials(plan)):
             self._start()
 
@@ -92,9 +98,21 @@ class Rewards(PolledParts):
         os.environ.update(credentials)
         self._start()
         await asyncio.to_thread(self._redeploy_functions)
+        if self._sleep:
+            await self._sleep.follow()
+        else:  # An earlier config may have had a function with `gpus`.
+            record = FunctionSleepRecord(serve.get_replica_context().app_name)
+            await asyncio.to_thread(record.delete)
         if not self._is_checked:  # A hosted judge may be asleep by the next time.
             await self._components.check()
             self._is_checked = True
+
+    def _create_follower(self) -> SleepFollower:
+        app = serve.get_replica_context().app_name
+        return SleepFollower(app, self._set_sleep_level, self._plan.has_model)
+
+    async def _set_sleep_level(self, level: int) -> None:
+        await self._components.set_sleep_level(level)
 
     def _start(self) -> None:
         if not hasattr(self, "_components"):
@@ -105,7 +123,14 @@ class Rewards(PolledParts):
             code, _ = stored or (None, "")
             machine = Machine(read_free_bytes=read_free_host_bytes)
             self._components = Components(
-                self._plan, count, converter, self._host, code, machine, self._scheduler
+                self._plan,
+                count,
+                converter,
+                self._host,
+                code,
+                machine,
+                self._scheduler,
+                self._devices,
             )
             if record:
                 self._agree_on_code(record, self._components.functions)
@@ -198,6 +223,8 @@ class Rewards(PolledParts):
         outages = self._list_outages()
         for name, (idle_s, is_busy) in self._components.measure_progress().items():
             cause = f"samples are waiting for the reward {name!r}" if is_busy else ""
+            if is_busy and name in self._devices and self._sleep and self._sleep.level:
+                cause = f"{cause}: {ASLEEP_MESSAGE}"
             failure = outages.get(name)
             stages[name] = idle_s, describe_outage(name, failure) if failure else cause
         return stages
@@ -225,6 +252,10 @@ class Rewards(PolledParts):
         """Return which of a trainer's values each function needs, by its component's `source`."""
         return self._components.list_function_inputs()
 
+    async def follow(self) -> ReplicaSyncState | None:
+        """Apply the requested sleep level to the functions with `gpus`, if there are any."""
+        return await self._sleep.follow() if self._sleep else None
+
     async def plan_id(self) -> str:
         """Return the id of this replica's reward config, for status and readiness checks."""
         return self._plan.id
@@ -232,9 +263,11 @@ class Rewards(PolledParts):
     async def check_health(self) -> None:
         """Export the metric gauges again, because Ray drops those that are not set regularly.
 
-        Serve calls this health check every few seconds.
+        Serve calls this health check every few seconds, so it also polls the sleep level.
         """
         self._sink.repeat_gauges()
+        if self._sleep:
+            self._sleep.poll()
 
 
 class _CancellableCall:

@@ -1,4 +1,4 @@
-"""Sleep mode: replicas release their GPU memory to a trainer and later reclaim it.
+"""Sleep mode: replicas and functions release their GPU memory to a trainer, and reclaim it.
 
 The sleep state is stored in the GCS, because Serve can restart or scale any process that might hold
 it. Replicas and batchers read the state when notified, and also poll it every second or two, so a
@@ -11,16 +11,17 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from cluster.calls.deadline import sleep_before_retry
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
-from cluster.runtime.names import BATCHER, REPLICA
+from cluster.runtime.names import BATCHER, REPLICA, REWARDS
 from cluster.runtime.ray_patches import get_unchecked_handle
 from cluster.serving.protocol import ServedModel
-from cluster.serving.state.app_record import AppRecord
+from cluster.serving.state.app_record import AppRecord, find_app_created_at_ms
+from cluster.serving.state.function_sleep import FunctionSleepRecord
 from cluster.serving.state.probes import ModelProbe, call_all_replicas
 from cluster.serving.state.scale_to_zero import (
     StandbyRecord,
@@ -89,16 +90,21 @@ async def fall_asleep(app: str, level: int = 1, deadline: float | None = None) -
         deadline: A `time.monotonic` timestamp, or None to wait indefinitely.
 
     Raises:
-        InvalidInput: The level is invalid, or the application has no model.
+        InvalidInput: The level is invalid, or the application has neither a model nor a function
+            with `gpus`.
         NotReady: The application does not exist, another call woke it, or a replica has failed.
         DeadlineExceeded: Some replicas were not asleep by the deadline.
     """
     if level not in LEVELS:
         raise InvalidInput(f"the sleep level must be 1 or 2, not {str(level)[:20]!a}")
-    record = SleepRecord(app)
-    before = await asyncio.to_thread(record.read)
-    served = before.served if before.level else await _fetch_served_model(app)
-    await _apply(app, record, Sleep(int(level), served), deadline)
+
+    async def apply_to_model() -> None:
+        record = SleepRecord(app)
+        before = await asyncio.to_thread(record.read)
+        served = before.served if before.level else await _fetch_served_model(app)
+        await _apply(app, record, Sleep(int(level), served), deadline)
+
+    await _apply_to_all(app, int(level), apply_to_model, deadline)
 
 
 async def wake_up(app: str, deadline: float | None = None) -> None:
@@ -109,12 +115,54 @@ async def wake_up(app: str, deadline: float | None = None) -> None:
             in the background.
         DeadlineExceeded: Some replicas were not awake by the deadline.
     """
-    await _apply(app, SleepRecord(app), Sleep(), deadline)
+    await _apply_to_all(app, 0, lambda: _apply(app, SleepRecord(app), Sleep(), deadline), deadline)
 
 
 async def is_asleep(app: str) -> bool:
     """Return whether `app` is asleep or going to sleep."""
+    if await asyncio.to_thread(FunctionSleepRecord(app).read):
+        return True
     return (await asyncio.to_thread(SleepRecord(app).read)).level > 0
+
+
+async def _apply_to_all(
+    app: str, level: int, apply_to_model: Callable[[], Awaitable[None]], deadline: float | None
+) -> None:
+    """Bring the model and the functions with `gpus` to a level, whichever of them exist."""
+    record = FunctionSleepRecord(app)
+    if await asyncio.to_thread(record.read) is None:
+        await apply_to_model()
+        return
+    await asyncio.to_thread(record.write, level)
+    rewards = get_unchecked_handle(REWARDS, app)
+    functions = asyncio.create_task(_confirm_functions(rewards, record, level, deadline))
+    try:
+        if await asyncio.to_thread(_has_model, app):
+            await apply_to_model()
+        await functions
+    finally:
+        functions.cancel()
+
+
+def _has_model(app: str) -> bool:
+    try:
+        return find_app_created_at_ms(app) is not None
+    except InvalidInput:
+        return False
+
+
+async def _confirm_functions(
+    rewards: Any, record: FunctionSleepRecord, level: int, deadline: float | None
+) -> None:
+    for attempt in itertools.count():
+        timeout_s = _compute_poll_timeout_s(deadline)
+        responses = await call_all_replicas(rewards, "follow", timeout_s=timeout_s)
+        if responses and _are_all_at_level(responses, level):
+            return
+        requested = await asyncio.to_thread(record.read)
+        if requested is None:  # An update has removed the functions.
+            return
+        await _wait_to_ask_again(level, requested, responses, attempt, deadline)
 
 
 async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | None) -> None:
@@ -122,7 +170,6 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
     await asyncio.to_thread(record.write, sleep)
     batchers = get_unchecked_handle(BATCHER, app)
     replicas = get_unchecked_handle(REPLICA, app)
-    action = "go to sleep" if sleep.level else "wake up"
     for attempt in itertools.count():
         if sleep.level:
             await call_all_replicas(batchers, "follow")
@@ -137,21 +184,34 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
                 return
         elif not any(responses) and await asyncio.to_thread(_has_scaled_to_zero, app):
             return
-        if (await asyncio.to_thread(record.read)).level != sleep.level:
-            raise NotReady(
-                "a concurrent sleep or wake call changed the application's sleep level before this "
-                "call finished; repeat this call if it should take precedence"
-            )
-        if attempt and (problems := [r.problem for r in responses if r and r.problem]):
-            raise NotReady(
-                f"a replica cannot {action} yet, and will keep retrying: {problems[0]}",
-                kind=None if sleep.level else "cannot_wake",
-            )
-        if not await sleep_before_retry(POLL_INTERVAL_S, deadline):
-            raise DeadlineExceeded(
-                f"some replicas did not {action} before the deadline; they continue in the "
-                "background, so repeat the call to wait for them"
-            )
+        requested = await asyncio.to_thread(record.read)
+        await _wait_to_ask_again(sleep.level, requested.level, responses, attempt, deadline)
+
+
+async def _wait_to_ask_again(
+    level: int,
+    requested: int,
+    responses: Sequence[ReplicaSyncState | None],
+    attempt: int,
+    deadline: float | None,
+) -> None:
+    """Pause after `responses` that are not all at `level`, or raise if waiting is of no use."""
+    action = "go to sleep" if level else "wake up"
+    if requested != level:
+        raise NotReady(
+            "a concurrent sleep or wake call changed the application's sleep level before this "
+            "call finished; repeat this call if it should take precedence"
+        )
+    if attempt and (problems := [r.problem for r in responses if r and r.problem]):
+        raise NotReady(
+            f"a replica cannot {action} yet, and will keep retrying: {problems[0]}",
+            kind=None if level else "cannot_wake",
+        )
+    if not await sleep_before_retry(POLL_INTERVAL_S, deadline):
+        raise DeadlineExceeded(
+            f"some replicas did not {action} before the deadline; they continue in the "
+            "background, so repeat the call to wait for them"
+        )
 
 
 def _are_all_at_level(responses: Sequence[ReplicaSyncState | None], level: int) -> bool:
