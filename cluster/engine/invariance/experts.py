@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import Any
 
 import torch
@@ -44,9 +45,17 @@ def list_routers(module: Any) -> list[nn.Linear]:
     """Return a linear layer for each router that multiplies by its weight without being one."""
     counts = {part.num_experts for part in list_experts(module)}
     parts = (part for part in module.modules() if not isinstance(part, nn.Linear | nn.Embedding))
-    weights = (getattr(part, "weight", None) for part in parts)
-    matrices = (each for each in weights if isinstance(each, Tensor) and each.ndim == 2)
-    return [_as_linear(each) for each in matrices if len(each) in counts]
+    return [_wrap_router(part) for part in parts if _count_weight_rows(part) in counts]
+
+
+def _count_weight_rows(part: nn.Module) -> int | None:
+    weight = getattr(part, "weight", None)
+    return len(weight) if isinstance(weight, Tensor) and weight.ndim == 2 else None
+
+
+def _wrap_router(router: Any) -> nn.Linear:
+    needs_only_tokens = len(inspect.signature(router.forward).parameters) == 1
+    return _Router(router) if needs_only_tokens else _as_linear(router.weight)
 
 
 def find_expert_widths(module: Any) -> set[int]:
@@ -63,6 +72,18 @@ def _as_linear(weight: Tensor) -> nn.Linear:
     layer = nn.Linear(weight.shape[1], weight.shape[0], bias=False, device="meta")
     layer.weight = nn.Parameter(weight.detach(), requires_grad=False)
     return layer
+
+
+class _Router(nn.Linear):
+    """A router's own pass. A bias, or a matmul in float32, selects other kernels than `linear`."""
+
+    def __init__(self, router: Any) -> None:
+        super().__init__(router.weight.shape[1], len(router.weight), bias=False, device="meta")
+        self.weight = nn.Parameter(router.weight.detach(), requires_grad=False)
+        self._route = router.forward
+
+    def forward(self, input: Tensor) -> Any:
+        return self._route(input)
 
 
 class _FirstGroup(nn.Linear):
