@@ -2,15 +2,14 @@
 
 Sequences of similar length share a forward pass. For batch-invariant rewards (`numerics:
 invariant`), the shape of that pass depends only on a sequence's own length, so the same kernels run
-whatever else is in the batch. The families that `packed_encoder.py` knows run without
-padding instead.
+whatever else is in the batch. The families that `packed_encoder.py` knows run without padding
+instead.
 
 Shape legend: B sequences of one forward pass, L padded length, K labels.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from contextlib import ExitStack
 
@@ -24,20 +23,15 @@ from cluster.config import EngineConfig
 from cluster.encoding.encoder import PairEncoder
 from cluster.engine.batch.budget import FORWARDS_PER_STEP
 from cluster.engine.batch.packing import Batch
-from cluster.engine.device.out_of_memory import is_out_of_memory
-from cluster.engine.device.tolerances import MAX_RELATIVE_ERROR
 from cluster.engine.forward.interface import Forward
-from cluster.engine.forward.packed_encoder import PackedEncoder, can_pack
+from cluster.engine.forward.packed_encoder import PackedEncoder
 from cluster.engine.forward.prefix_cache import CachedForward
-from cluster.engine.invariance import list_linear_layers, transpose_weights
+from cluster.engine.invariance import list_linear_layers
 from cluster.engine.kernels.attention.chains import unpack_sequences
-from cluster.engine.kernels.gpu import find_missing_requirement
 from cluster.engine.weights.layer_list import locate_layers
 from cluster.engine.weights.loaded_model import LoadedModel
 from cluster.progress import heartbeat
 from cluster.types import ForwardPath, TokenIds
-
-log = logging.getLogger(__name__)
 
 CPU_PADDING, GPU_PADDING = (4, 128), (32, 4096)
 """Batch shapes on a CPU and on a GPU, each as (m, n): sequences are padded to a multiple of m
@@ -46,11 +40,6 @@ FAST_BATCH_FACTOR = 8
 """The factor by which `numerics: fast` raises the token limit of a forward pass. The default,
 batch-invariant mode fills every batch to a fixed size with dummy sequences, so large batches would
 waste work there."""
-CPU_TRIAL_LENGTHS = (5, 23, 70)
-GPU_TRIAL_LENGTHS = (*CPU_TRIAL_LENGTHS, 300)
-"""The last exceeds ModernBERT's window, and the distances that DeBERTa tells apart exactly."""
-GPU_TOLERANCE = 2.0**-11
-"""The kernel's products of float32 values are a few bits less exact than cuBLAS's."""
 
 
 class RowwiseLinear(nn.Linear):
@@ -67,13 +56,14 @@ class RowwiseLinear(nn.Linear):
 class EncoderForward(Forward):
     """Runs a bidirectional encoder, such as BERT, with its classification head.
 
-    Every token attends to the response, so prefix sharing and the prefix cache do not apply. The
-    constructor changes the model's layout and its last layer, so a model has only one such pass.
+    Every token attends to the response, so prefix sharing and the prefix cache do not apply.
+
+    Attributes:
+        packed: The pass without padding, if start-up has selected it.
     """
 
     def __init__(self, model: LoadedModel, config: EngineConfig, encoder: PairEncoder) -> None:
         device = model.device
-        module = model.module
         self.model = model
         self._config = config
         self._encoder = encoder
@@ -83,66 +73,15 @@ class EncoderForward(Forward):
         self._tokens_per_forward = min(tokens, config.token_budget)
         self._invariance_by_length: dict[int, bool] = {}
         self.packed: PackedEncoder | None = None
-        self.fallbacks: tuple[str, ...] = ()
         # Custom code may pool or mask differently from the architecture that it names.
-        has_custom_code = bool(getattr(module.config, "auto_map", None))
+        has_custom_code = bool(getattr(model.module.config, "auto_map", None))
         self._is_unbatched = config.numerics == "reference" or has_custom_code
-        if self._is_unbatched:
-            return
-        if device.type == "cpu":
-            transpose_weights(module)
-        self.packed = self._build_packed_forward()
-        if self.packed is None:
-            self._prune_last_layer()
-            if config.numerics == "invariant":
-                self._make_head_rowwise()
 
-    def _build_packed_forward(self) -> PackedEncoder | None:
-        """Return a forward pass that needs no padding, or None if this model cannot use it."""
-        module = self.model.module
-        has_kernel = self.model.device.type == "cuda"
-        if not can_pack(module.config, has_kernel):
-            return None
-        reason = find_missing_requirement() if has_kernel else None
-        try:
-            if not reason:
-                encoder = self._encoder
-                is_invariant = self._config.numerics == "invariant"
-                packed = PackedEncoder(
-                    module, is_invariant, has_kernel, encoder.separator_id, encoder.max_tokens
-                )
-                reason = self._check_packing(packed)
-        except Exception as error:  # Compilers and drivers raise many types.
-            if is_out_of_memory(error):
-                raise
-            reason = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
-        if not reason:
-            return packed
-        self.fallbacks = (f"The encoder runs in padded batches, which are slower: {reason}",)
-        log.warning("%s", *self.fallbacks)
-        return None
-
-    @torch.inference_mode()
-    def _check_packing(self, packed: PackedEncoder) -> str | None:
-        """Return why `packed` differs from Transformers, or depends on the batch, or None."""
-        is_on_gpu = self.model.device.type == "cuda"
-        if is_on_gpu and not packed.max_rows:
-            return "no matmul size is batch-invariant on this device"
-        rng = np.random.default_rng(0)
-        wanted = GPU_TRIAL_LENGTHS if is_on_gpu else CPU_TRIAL_LENGTHS
-        lengths = [min(length, self._encoder.max_tokens) for length in wanted]
-        rows = [rng.integers(0, self._encoder.vocab_size, n, np.int32) for n in lengths]
-        batched = packed.compute_logits(rows)
-        expected = torch.cat([self._compute_padded_logits([ids], len(ids)) for ids in rows])
-        bound = MAX_RELATIVE_ERROR[self.model.dtype]
-        if is_on_gpu:
-            bound = max(bound, GPU_TOLERANCE)
-        if not torch.allclose(batched, expected, bound, bound):
-            return "its packed logits differ from Transformers'"
-        if self._config.numerics != "invariant":
-            return None
-        alone = torch.cat([packed.compute_logits([ids]) for ids in rows])
-        return None if batched.equal(alone) else "its packed logits depend on the batch"
+    def adapt_model_to_padding(self) -> None:
+        """Change the model's last layer and head for padded batches. It cannot be packed after."""
+        self._prune_last_layer()
+        if self._config.numerics == "invariant":
+            self._make_head_rowwise()
 
     def _prune_last_layer(self) -> None:
         """Save work by running the last layer's final three matmuls on the first token only.
@@ -196,7 +135,7 @@ class EncoderForward(Forward):
                 rows = [inputs[index] for index in group]
                 if self._config.numerics == "invariant":
                     rows += rows[:1] * (size - len(rows))
-                logits_BK = self._compute_padded_logits(rows, length).float().cpu()
+                logits_BK = self.compute_padded_logits(rows, length).float().cpu()
                 by_index.update(zip(group, logits_BK, strict=False))
         return [by_index[index] for index in range(len(inputs))]
 
@@ -227,10 +166,10 @@ class EncoderForward(Forward):
             for layer in self.model.module.modules():
                 if isinstance(layer, nn.Linear):
                     hooks.enter_context(layer.register_forward_hook(compare))
-            self._compute_padded_logits([ids] * size, length)
+            self.compute_padded_logits([ids] * size, length)
         return all(agreements)
 
-    def _compute_padded_logits(self, rows: Sequence[TokenIds], length: int) -> Tensor:
+    def compute_padded_logits(self, rows: Sequence[TokenIds], length: int) -> Tensor:
         """Pad `rows` to `length`, and return the logits of Transformers' forward pass."""
         mask_BL = np.arange(length) < np.array([[len(ids)] for ids in rows])
         ids_BL = np.full(mask_BL.shape, self.model.module.config.pad_token_id or 0)

@@ -9,8 +9,9 @@ the model as it was.
 Each check runs a few "trial" conversations of random token ids with and without the optimization.
 It compares hidden states and not just rewards, whose rounding could hide a fault.
 
-- Packing, fused layers, module kernels, attention and scans must agree with a float32 computation,
-  and compiled layers with the uncompiled ones, within rounding.
+- Packing, fused layers, module kernels, rotary embeddings, attention and scans must agree with a
+  float32 computation, and compiled layers with the uncompiled ones, within rounding.
+- Experts and packed encoders must agree with Transformers' in the model's dtype.
 - The checks of batch invariance and of CUDA graphs are bitwise, and in `invariant` so is that of
   the prefix cache.
 - Each row and column of a test FP8 matmul is compared with float32.
@@ -27,6 +28,7 @@ from cluster.engine.startup.self_checks.experts import check_experts
 from cluster.engine.startup.self_checks.fused_layers import check_fused_layers
 from cluster.engine.startup.self_checks.images import check_images
 from cluster.engine.startup.self_checks.module_kernels import check_module_kernel
+from cluster.engine.startup.self_checks.packed_encoder import check_packed_encoder
 from cluster.engine.startup.self_checks.packing import check_packing, require_transformers_forward
 from cluster.engine.startup.self_checks.prefix_cache import check_prefix_cache
 from cluster.engine.startup.self_checks.reduced_model import count_trial_layers, limit_layers
@@ -49,6 +51,7 @@ __all__ = [
     "check_fused_layers",
     "check_images",
     "check_module_kernel",
+    "check_packed_encoder",
     "check_packing",
     "check_prefix_cache",
     "check_rotary_kernel",
