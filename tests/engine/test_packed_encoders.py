@@ -62,6 +62,18 @@ def test_a_sequence_keeps_its_bits_beside_others_even_with_nan(monkeypatch, wind
     assert torch.equal(together[7:77], alone)
 
 
+@torch.inference_mode()
+def test_a_pass_stays_within_the_token_budget(tmp_path):
+    module = AutoModelForSequenceClassification.from_pretrained(save_encoder(tmp_path))
+    packed = PackedEncoder(module, False, False, None, max_tokens=100, token_budget=64)
+    pass_rows = []
+    module.bert.embeddings.register_forward_hook(lambda *call: pass_rows.append(call[2].shape[1]))
+
+    packed.compute_logits([np.ones(n, np.int32) for n in (30, 30, 30, 100)])
+
+    assert pass_rows == [60, 30, 100]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("capability", [80, 89, 90, 100])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)

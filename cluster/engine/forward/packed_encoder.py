@@ -8,6 +8,7 @@ Shape legend: T tokens of one forward pass, N its sequences, D hidden size, K la
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import Any
@@ -49,6 +50,7 @@ class PackedEncoder:
             result does not depend on the other sequences.
         has_kernel: Whether attention runs in the Triton kernel.
         separator_id: The token after which `token_type_ids` are 1, if the model takes any.
+        token_budget: The most tokens of the sequences that share a pass, if below `max_rows`.
 
     Attributes:
         max_rows: The most tokens of a pass. It is 0 if no token count is batch-invariant.
@@ -61,8 +63,10 @@ class PackedEncoder:
         has_kernel: bool,
         separator_id: int | None,
         max_tokens: int,
+        token_budget: float = math.inf,
     ) -> None:
         self._module = module
+        self._token_budget = token_budget
         self._separator_id = separator_id
         self._kernel_device = module.device if has_kernel else None
         self._layers = _build_layers(module, max_tokens)
@@ -96,7 +100,7 @@ class PackedEncoder:
         group: list[TokenIds] = []
         n_tokens = 0
         for ids in sequences:
-            if group and n_tokens + len(ids) > self.max_rows:
+            if group and n_tokens + len(ids) > min(self.max_rows, self._token_budget):
                 yield group
                 group = []
                 n_tokens = 0

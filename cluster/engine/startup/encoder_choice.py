@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 
 from cluster.config import EngineConfig
@@ -25,7 +26,7 @@ def select_encoder_forward(
     if model.device.type == "cpu":
         transpose_weights(model.module)
     if can_pack(model.module.config, has_kernel=model.device.type == "cuda"):
-        packed = _pack(forward, encoder, config.numerics == "invariant", startup)
+        packed = _pack(forward, config, encoder, startup)
         if not isinstance(packed, str):
             forward.packed = packed
             return forward
@@ -35,17 +36,19 @@ def select_encoder_forward(
 
 
 def _pack(
-    padded: EncoderForward, encoder: PairEncoder, is_invariant: bool, startup: Startup
+    padded: EncoderForward, config: EngineConfig, encoder: PairEncoder, startup: Startup
 ) -> PackedEncoder | str:
     """Return a pass without padding that has passed its self-check, or why there is none."""
     model = padded.model
     has_kernel = model.device.type == "cuda"
     if has_kernel and (missing := find_missing_requirement()):
         return missing
+    is_invariant = config.numerics == "invariant"
+    budget = config.token_budget if has_kernel else math.inf  # A CPU's passes are always small.
     try:
         started = time.monotonic()
         packed = PackedEncoder(
-            model.module, is_invariant, has_kernel, encoder.separator_id, encoder.max_tokens
+            model.module, is_invariant, has_kernel, encoder.separator_id, encoder.max_tokens, budget
         )
         startup.add_seconds("matmul sizes", started)
         if has_kernel and not packed.max_rows:
