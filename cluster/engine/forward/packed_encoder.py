@@ -66,6 +66,7 @@ class PackedEncoder:
         token_budget: float = math.inf,
     ) -> None:
         self._module = module
+        self.has_kernel = has_kernel
         self._token_budget = token_budget
         self._separator_id = separator_id
         self._kernel_device = module.device if has_kernel else None
@@ -88,13 +89,20 @@ class PackedEncoder:
 
     def compute_logits(self, sequences: Sequence[TokenIds]) -> Tensor:
         """Launch all `sequences`, and return their logits [N, K]."""
-        pooled_ND = torch.cat([*map(self._compute_pooled, self._group(sequences))])
-        n_missing = -len(sequences) % self._head_rows
+        return self.apply_head(self.compute_pooled(sequences))
+
+    def compute_pooled(
+        self, sequences: Sequence[TokenIds], attention: type[Sequences] = Sequences
+    ) -> Tensor:
+        """Return the head's inputs [N, D]. A self-check sees each layer through `attention`."""
+        return torch.cat([self._run_pass(group, attention) for group in self._group(sequences)])
+
+    def apply_head(self, pooled_ND: Tensor) -> Tensor:
+        n_missing = -len(pooled_ND) % self._head_rows
         pieces = torch.split(pad(pooled_ND, (0, 0, 0, n_missing)), self._head_rows)
         # A copy has the same alignment wherever its rows were.
-        return torch.cat([self._layers.apply_head(piece.clone()) for piece in pieces])[
-            : len(sequences)
-        ]
+        logits = [self._layers.apply_head(piece.clone()) for piece in pieces]
+        return torch.cat(logits)[: len(pooled_ND)]
 
     def _group(self, sequences: Sequence[TokenIds]) -> Iterator[list[TokenIds]]:
         group: list[TokenIds] = []
@@ -108,14 +116,14 @@ class PackedEncoder:
             n_tokens += len(ids)
         yield group
 
-    def _compute_pooled(self, sequences: list[TokenIds]) -> Tensor:
+    def _run_pass(self, sequences: list[TokenIds], attention: type[Sequences]) -> Tensor:
         bounds = list(accumulate(map(len, sequences), initial=0))
         n_padding = self._count_padding(bounds[-1])
         parts = np.concatenate([self._describe_tokens(ids) for ids in sequences], 1)
         first_rows = np.pad(bounds[:-1], (0, self._count_padding(len(sequences))), "edge")
         arrays = np.pad(parts, ((0, 0), (0, n_padding)), "edge"), first_rows
         (ids_T, positions_T, types_T), uploaded_rows = upload_together(arrays, self._module.device)
-        whole, firsts = (Sequences.of(bounds, self._kernel_device, each) for each in (True, False))
+        whole, firsts = (attention.of(bounds, self._kernel_device, each) for each in (True, False))
         hidden_TD = self._embed(ids_T[None], positions_T[None], types_T[None])[0]
         rows = Pass(whole, firsts, uploaded_rows, positions_T)
         return self._layers.compute_pooled(hidden_TD, rows)[: len(sequences)]

@@ -11,7 +11,8 @@ It compares hidden states and not just rewards, whose rounding could hide a faul
 
 - Packing, fused layers, module kernels, rotary embeddings, attention and scans must agree with a
   float32 computation, and compiled layers with the uncompiled ones, within rounding.
-- Experts and packed encoders must agree with Transformers' in the model's dtype.
+- Experts and packed encoders must agree with Transformers' in the model's dtype, and an encoder's
+  16-bit attention kernel with float32.
 - The checks of batch invariance and of CUDA graphs are bitwise, and in `invariant` so is that of
   the prefix cache.
 - Each row and column of a test FP8 matmul is compared with float32.
