@@ -103,7 +103,8 @@ def _are_accurate(unfused: PackedForward, kernels: str) -> bool:
     if not find_fp8_layers(reduced):
         return True
     ops = load_kernels(kernels, model.device, model.dtype)
-    return _quantizes_like_torch(ops, truth_ND.to(model.dtype))
+    mlp_width = reduced.config.get_text_config().intermediate_size
+    return _quantizes_like_torch(ops, truth_ND.to(model.dtype), mlp_width)
 
 
 def _share_embeddings(reduced: Any, module: Any) -> None:
@@ -114,13 +115,16 @@ def _share_embeddings(reduced: Any, module: Any) -> None:
             copied.weight = original.weight
 
 
-def _quantizes_like_torch(kernels: Kernels, inputs_ND: Tensor) -> bool:
+def _quantizes_like_torch(kernels: Kernels, inputs_ND: Tensor, mlp_width: int) -> bool:
     """Return whether `kernels` find torch's FP8 scales, and round the inputs as closely."""
     cases = [(kernels.quantize_rows(inputs_ND), inputs_ND)]
     if kernels is gpu:
         norm = inputs_ND, None, inputs_ND[0], NORM_EPSILON
         cases.append((gpu.add_norm_to_fp8(*norm), gpu.add_norm(*norm)))
-        cases.append((gpu.silu_mul_to_fp8(inputs_ND), gpu.silu_mul(inputs_ND)))
+        generator = torch.Generator().manual_seed(0)
+        gate_up = torch.randn(len(inputs_ND), 2 * mlp_width, generator=generator)
+        gate_up = gate_up.to(inputs_ND.device, inputs_ND.dtype)
+        cases.append((gpu.silu_mul_to_fp8(gate_up), gpu.silu_mul(gate_up)))
     return all(_is_quantized_closely(*case) for case in cases)
 
 
