@@ -45,7 +45,10 @@ def get_matrices(part: Any, name: str) -> Tensor:
 def run_grouped(
     part: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor
 ) -> Tensor:
-    """Return the weighted sum [T, D] of each token's experts, without waiting for the GPU."""
+    """Return the weighted sum [T, D] of each token's experts.
+
+    The host waits only where torch has no grouped kernel, and multiplies one expert at a time.
+    """
     device = hidden_states.device
     experts_S, order_S = top_k_index.flatten().sort()
     indices_X = torch.arange(part.num_experts, device=device, dtype=experts_S.dtype)
