@@ -2,15 +2,18 @@
 
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import numpy as np
 import psutil
 import pytest
+import torch
 from support.scoring import alone, load_engine, rewards
 from support.serving import until
 
 from cluster import Encoding
 from cluster.engine.device.process_locks import try_lock_until_exit
+from cluster.engine.startup import expert_choice
 from cluster.errors import ConfigError, DeviceLost, ModelRefused
 
 LOAD_AND_SLEEP = """
@@ -90,3 +93,18 @@ def test_workers_exit_when_the_engine_process_is_killed(smallest_checkpoint):
 def test_a_tensor_parallel_size_that_does_not_divide_the_heads_is_rejected(random_checkpoint):
     with pytest.raises(ModelRefused, match=r"does not divide num_attention_heads .* \(4\)"):
         load_engine(random_checkpoint, tensor_parallel=3)
+
+
+@pytest.mark.parametrize(("n_devices", "is_grouped"), [(1, True), (2, False)])
+def test_on_gpus_rank_0_keeps_the_experts_that_the_other_ranks_run(
+    monkeypatch, n_devices, is_grouped
+):
+    monkeypatch.setattr(expert_choice, "list_experts", lambda _: ["experts"])
+    monkeypatch.setattr(expert_choice, "find_missing_requirement", lambda: None)
+    monkeypatch.setattr(expert_choice, "_check_groups", lambda *_: None)
+    model = Mock(device=torch.device("cuda"), dtype=torch.bfloat16, n_devices=n_devices)
+    forward = Mock(model=model)
+
+    selected = expert_choice.select_experts(forward, startup=Mock(), max_rows=256)
+
+    assert (selected is not forward) == is_grouped

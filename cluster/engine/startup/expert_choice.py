@@ -22,7 +22,8 @@ def select_experts(forward: PackedForward, startup: Startup, max_rows: int) -> P
     if not list_experts(model.module):
         return forward
     if model.device.type == "cuda":
-        if model.dtype.itemsize != 2:
+        # The other ranks run Transformers' experts, and must get the same hidden states and routes.
+        if model.dtype.itemsize != 2 or model.n_devices > 1:
             return forward
         candidate = forward.vary(experts="grouped")
         reason = find_missing_requirement() or _check_groups(candidate, startup)
