@@ -65,6 +65,7 @@ OPERATORS = {
     "aten::_grouped_mm": multiply_groups,
     "aten::linear": linear,
     "aten::bmm": lambda a, b: a.double() @ b.double(),
+    "aten::histc": lambda x, *others, **options: x.float().histc(*others, **options),
     "aten::mm": lambda a, b: linear(a, b.T),
     "aten::_scaled_mm": lambda a, b, a_scale, b_scale, *_, **__: linear(a, b.T) * a_scale * b_scale,
     "torch_attn::_varlen_attn": attend,
