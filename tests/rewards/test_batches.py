@@ -78,6 +78,16 @@ async def test_a_lone_sample_starts_at_once_and_waiting_calls_share_batches_by_l
 
 
 @THOROUGH
+async def test_a_batch_has_texts_of_similar_tokens_rather_than_characters(tmp_path):
+    few_tokens = ["That seems right", "Perhaps"]
+    many_tokens = ["1+2*(3-4)=-1; 5/6<7", "你好，世界。再见！"]
+
+    await start(load_lengths(tmp_path, batch=2), *few_tokens, *many_tokens)
+
+    assert list_calls(tmp_path) == [few_tokens, many_tokens]
+
+
+@THOROUGH
 async def test_a_batch_has_one_step_and_one_set_of_fields(tmp_path):
     def at_step(step, **fields):
         return add_trainer_values(fields, {STEP: step})

@@ -13,12 +13,14 @@ from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
+from operator import attrgetter
 from threading import Lock
 
 from cluster.data.response import Response
 from cluster.data.trainer_values import STEP, split_trainer_values
 from cluster.rewards.functions.step import STEP_PARAMETER
 from cluster.rewards.workers.process import Result
+from cluster.rewards.workers.token_estimate import estimate_tokens
 
 SORTED_BATCHES = 32
 """How many batches' worth of the oldest samples are sorted by length."""
@@ -41,6 +43,7 @@ class Job:
     caller: Caller
     index: int
     rank: float
+    n_tokens: float
 
 
 def deliver(results: Iterable[tuple[Job, Result]]) -> None:
@@ -67,10 +70,12 @@ class BatchQueue:
     def put(self, responses: Sequence[Response], caller: Caller, head_start_s: float) -> None:
         """Add the responses of one call; see `priority_queue.py` for `head_start_s`."""
         keys = [(head_start_s, _describe_arguments(response)) for response in responses]
+        lengths = [estimate_tokens(response.text) for response in responses]
         with self._lock:
             rank = time.monotonic() - head_start_s
             for i, response in enumerate(responses):
-                self._lanes[keys[i]][Job(response, caller, i, rank)] = None
+                job = Job(response, caller, i, rank, lengths[i])
+                self._lanes[keys[i]][job] = None
             self._n_jobs += len(responses)
 
     def take(self, size: int) -> list[Job]:
@@ -94,7 +99,7 @@ def _select_like_first(jobs: list[Job], size: int) -> list[Job]:
     """Sort `jobs` into batches by length, and return the one that has the first job."""
     if len(jobs) <= size:
         return jobs
-    ordered = sorted(jobs, key=lambda job: -len(job.response.text))
+    ordered = sorted(jobs, key=attrgetter("n_tokens"), reverse=True)
     start = min(ordered.index(jobs[0]) // size * size, len(jobs) - size)
     return ordered[start : start + size]
 
