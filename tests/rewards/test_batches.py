@@ -164,6 +164,12 @@ async def test_a_lack_of_gpu_memory_halves_later_batches_too_for_a_while(tmp_pat
 
 
 @THOROUGH
+async def test_a_batch_that_ran_out_of_gpu_memory_leaves_none_taken():
+    components = load("Allocates", kwargs={"fits": 2}, batch=4)
+    assert await values_of(start(components, *"abcd")) == [1] * 4
+
+
+@THOROUGH
 async def test_a_gpu_that_is_full_for_every_sample_is_an_outage(tmp_path):
     components = load_lengths(tmp_path)
     assert await values_of(start(components, "warm")) == [4]

@@ -1,9 +1,11 @@
 """Reward functions that take batches. A response's text can ask for a failure."""
 
+import gc
 import math
 import os
 import time
 from pathlib import Path
+from weakref import WeakSet
 
 from support.held_functions import record, wait
 
@@ -64,6 +66,26 @@ class Sleeper(Lengths):
 class NeverWakes(Lengths):
     def sleep(self):
         pass
+
+
+class Tensor:
+    """Takes memory for as long as it exists."""
+
+
+class Allocates:
+    """Makes a tensor for each response, on a GPU that has room for `fits` of them."""
+
+    def __init__(self, fits):
+        gc.disable()  # It would run at times that depend on other allocations.
+        self.fits = fits
+        self.tensors = WeakSet()
+
+    async def __call__(self, response):
+        activations = [Tensor() for _ in response]
+        self.tensors.update(activations)
+        if len(self.tensors) > self.fits:
+            raise OutOfMemoryError
+        return list(map(len, response))
 
 
 class OnDevice:

@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 from queue import SimpleQueue
 from typing import Any
 
-from cluster.errors import RewardError
+from cluster.errors import RewardError, get_kind
 from cluster.rewards.functions.outcomes import to_finite
 from cluster.rewards.functions.sleep_methods import SleepMethods
 from cluster.rewards.workers.device import (
@@ -52,6 +52,8 @@ class BatchLoop:
                 result = self._run(work)
             if isinstance(result, RewardError) and is_device_broken():
                 raise SystemExit("a reward function has left CUDA unusable, so its process ends")
+            if get_kind(result) == "device_memory":  # A traceback in a cycle may hold its tensors.
+                release_cached_memory()
             send((i, result))
 
     def _run(self, work: Any) -> float | RewardError:

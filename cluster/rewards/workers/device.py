@@ -46,9 +46,9 @@ def is_device_broken() -> bool:
 
 
 def release_cached_memory() -> None:
-    """Return the memory that torch keeps for later tensors to the GPU."""
+    """Free unreachable tensors, and return the memory that torch keeps for later ones."""
+    gc.collect()
     if cuda := _find_cuda():
-        gc.collect()
         cuda.empty_cache()
 
 
