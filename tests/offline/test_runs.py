@@ -18,7 +18,7 @@ from cluster.offline import runs
 from cluster.offline.annotation_pool import Annotated
 from cluster.offline.manifest import NAME, claim, read_first_version, read_manifest
 from cluster.offline.runs import Checkpoints, open_run
-from cluster.offline.scorers import plan_record
+from cluster.offline.scorers import list_mutable_plan_keys, plan_record
 from cluster.offline.shards import Shards
 from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import RaftConfig
@@ -37,6 +37,18 @@ def test_a_run_cannot_resume_with_episodes(tmp_path):
     claim(tmp_path, record("answer"))
     with expect_error("rewards.own.judge.part"):
         claim(tmp_path, record("episode"))
+
+
+def test_a_run_resumes_with_a_functions_smaller_batches_or_other_gpus(tmp_path):
+    def claim_with(**settings):
+        plan = RewardPlan({"own": RewardConfig(call="a:b", **settings)}, TotalConfig())
+        record = plan_record(plan)
+        claim(tmp_path, record, free=list_mutable_plan_keys(record))
+
+    claim_with(batch=256, gpus=0.25)
+    claim_with(batch=64, gpus=1)
+    with expect_error("rewards.own.weight"):
+        claim_with(batch=64, gpus=1, weight=2)
 
 
 def test_only_one_run_can_lock_a_folder(tmp_path):
