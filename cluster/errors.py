@@ -31,7 +31,7 @@ A message may quote a response or a judge's reply, so decide by an error's class
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import ClassVar, Self, get_args
 
@@ -292,6 +292,13 @@ def get_sample_kind(error: RewardError) -> ErrorKind | None:
     """Return the kind of `error` if it describes the sample, and not the error's source."""
     kind = get_kind(error)
     return kind if kind in _SAMPLE_KINDS else None
+
+
+def iter_causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield `error` and the exceptions that it wraps."""
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
 
 
 def restate(cause: RewardError, message: str) -> RewardError:

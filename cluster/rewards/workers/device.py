@@ -9,7 +9,7 @@ import gc
 import sys
 from typing import Any
 
-from cluster.errors import ScoringFailed
+from cluster.errors import ScoringFailed, iter_causes
 
 _MEMORY_ERRORS = ("OutOfMemoryError", "ResourceExhaustedError")
 """The exceptions of torch and CuPy, and of TensorFlow."""
@@ -17,18 +17,18 @@ _MEMORY_TEXTS = ("out of memory", "_STATUS_ALLOC_FAILED", "RESOURCE_EXHAUSTED")
 """What CUDA, cuBLAS, cuDNN and JAX say in a RuntimeError, because they have no such class."""
 
 
-def is_out_of_device_memory(error: BaseException | None) -> bool:
+def is_out_of_device_memory(error: BaseException) -> bool:
     """Return whether an exception, or one that it wraps, reports a lack of GPU memory."""
-    while error is not None:
-        if type(error).__name__ in _MEMORY_ERRORS:
-            return True
-        # Only the start is trusted, because a message may quote a response.
-        line = str(error).partition("\n")[0] if isinstance(error, RuntimeError) else ""
-        is_from_device = line.startswith(("CUDA", "HIP", "cuDNN", "RESOURCE_EXHAUSTED"))
-        if is_from_device and any(text in line for text in _MEMORY_TEXTS):
-            return True
-        error = error.__cause__ or error.__context__
-    return False
+    return any(map(_reports_lack_of_memory, iter_causes(error)))
+
+
+def _reports_lack_of_memory(error: BaseException) -> bool:
+    if type(error).__name__ in _MEMORY_ERRORS:
+        return True
+    # Only the start is trusted, because a message may quote a response.
+    line = str(error).partition("\n")[0] if isinstance(error, RuntimeError) else ""
+    is_from_device = line.startswith(("CUDA", "HIP", "cuDNN", "RESOURCE_EXHAUSTED"))
+    return is_from_device and any(text in line for text in _MEMORY_TEXTS)
 
 
 def make_device_memory_error() -> ScoringFailed:

@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
@@ -32,6 +32,7 @@ from cluster.errors import (
     ScoringFailed,
     escape_controls,
     get_sample_kind,
+    iter_causes,
 )
 from cluster.rewards.functions.binding import BoundFunction, bind_function
 from cluster.rewards.functions.children import SignalShield
@@ -276,10 +277,10 @@ def _to_reward_error(error: BaseException) -> RewardError:
     print(escape_controls(line), file=sys.stderr, flush=True)
     chain = (error, error.__cause__ or error.__context__)
     message = RAISED.format(" from ".join(type(one).__name__ for one in chain if one is not None))
-    for cause in _iter_causes(error):
+    for cause in iter_causes(error):
         if _is_connection_error(cause) or _has_status(cause, BUSY_STATUSES):
             return NotReady(message)
-    if any(_has_status(cause, GATEWAY_STATUSES) for cause in _iter_causes(error)):
+    if any(_has_status(cause, GATEWAY_STATUSES) for cause in iter_causes(error)):
         return NotReady(message, kind="gateway")
     failure = ScoringFailed(message, kind=_find_exception_kind(error))
     return failure.blame_sample(False)  # It may be a bug or an outage.
@@ -299,13 +300,6 @@ def _describe_exception(error: BaseException) -> str:
     frames = [each for each in stack if is_user_file(each.filename)] or stack
     where = f" ({frames[-1].filename}:{frames[-1].lineno})" if frames else ""
     return f"{type(error).__name__}: {error}"[:1000].replace("\n", " ") + where
-
-
-def _iter_causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield `error` and the exceptions that it wraps."""
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
 
 
 def _is_connection_error(error: BaseException) -> bool:
