@@ -11,7 +11,8 @@ from cluster.data.trainer_values import STEP, add_trainer_values
 from cluster.errors import IncompleteInput, NotReady
 from cluster.rewards.components import Components, Question
 from cluster.rewards.function_calls import prepare_response
-from cluster.rewards.functions.binding import GROUP_FIELD, bind_function
+from cluster.rewards.functions.binding import bind_function
+from cluster.rewards.functions.members import GROUP_FIELD
 from cluster.rewards.plan import RewardPlan
 
 CHAT = ("Q", "A")

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from cluster.data.response import Response
 from cluster.data.trainer_values import STEP, TRAINER_FIELD, split_trainer_values
-from cluster.rewards.functions.binding import GROUP_FIELD
+from cluster.rewards.functions.members import GROUP_FIELD
 
 CONTROL_WINDOW = 128
 """How many of the latest successes count as recent."""

@@ -14,7 +14,7 @@ from cluster.credentials import map_credentials
 from cluster.data.fields import LABEL_FIELDS
 from cluster.data.response import Response
 from cluster.data.trainer_values import ALL_COLUMNS, COMPLETION, PROMPT, QUERY, SAMPLE, STEP, TEXT
-from cluster.errors import ConfigError, IncompleteInput, RewardError
+from cluster.errors import ConfigError, IncompleteInput
 from cluster.rewards.functions.conventions import (
     OURS,
     SETTINGS,
@@ -25,7 +25,8 @@ from cluster.rewards.functions.conventions import (
 from cluster.rewards.functions.forwarding import find_forwarded
 from cluster.rewards.functions.inputs import MISSING, Inputs
 from cluster.rewards.functions.loading import import_callable
-from cluster.rewards.functions.outcomes import Outcome, OutcomeReader, split_batch
+from cluster.rewards.functions.members import GROUP_FIELD, score_batch, score_batch_async
+from cluster.rewards.functions.outcomes import OutcomeReader, split_batch
 from cluster.rewards.functions.signature import Signature, is_async
 from cluster.rewards.functions.step import (
     STEP_PARAMETER,
@@ -34,8 +35,6 @@ from cluster.rewards.functions.step import (
     wants_step,
 )
 
-GROUP_FIELD = "@group"
-"""The field of a `Response` that stands for a group. It has the members."""
 _Arguments = tuple[list[Any], dict[str, Any]]
 _VERL_OBJECTS = ("reward_router_address", "reward_model_tokenizer")
 _DERIVED_FROM = {
@@ -106,35 +105,12 @@ def bind_function(
         args, kwargs = binding.build_arguments(response)
         return binding.read(await function(*args, **kwargs), response)
 
-    if is_batched:
-        score_batch = _score_batch_async if is_async(function) else _score_batch
-        score_group = score_async if is_async(function) else score
-        return BoundFunction(partial(score_batch, score_group), usual.inputs, function)
-    return BoundFunction(score_async if is_async(function) else score, usual.inputs, function)
-
-
-def _score_batch(score_group: Callable[[Response], Any], batch: Response | list[Response]) -> float:
-    return _unwrap(score_group(_to_group(batch)), batch)
-
-
-async def _score_batch_async(
-    score_group: Callable[[Response], Any], batch: Response | list[Response]
-) -> float:
-    return _unwrap(await score_group(_to_group(batch)), batch)
-
-
-def _to_group(batch: Response | list[Response]) -> Response:
-    return Response([], "", {GROUP_FIELD: batch if isinstance(batch, list) else [batch]})
-
-
-def _unwrap(outcome: Outcome, batch: Response | list[Response]) -> float:
-    """Return the outcome of a list, or the reward of a single response. Raises its error."""
-    if isinstance(batch, list):
-        return outcome
-    [result] = outcome.members
-    if isinstance(result, RewardError):
-        raise result
-    return result
+    bound: Callable[[Any], Any]
+    if is_async(function):
+        bound = partial(score_batch_async, score_async) if is_batched else score_async
+    else:
+        bound = partial(score_batch, score) if is_batched else score
+    return BoundFunction(bound, usual.inputs, function)
 
 
 def _create(
@@ -211,7 +187,11 @@ class _OwnBinding:
         is_adapted = self._is_decorated and "response" not in signature.names
         self._wants_text = "solution_str" in signature.names and not is_adapted
         self._reader = OutcomeReader()
-        self.inputs: tuple[str, ...] = (TEXT,) * self._wants_text + (STEP,) * gets_step
+        self.inputs: tuple[str, ...] = ()
+        if self._wants_text:
+            self.inputs += (TEXT,)
+        if gets_step:
+            self.inputs += (STEP,)
 
     def build_arguments(self, response: Response) -> _Arguments:
         inputs = Inputs(response)
@@ -258,14 +238,17 @@ class _OwnBatchBinding(_OwnBinding):
     def build_arguments(self, response: Response) -> _Arguments:
         built = map(super().build_arguments, response.fields[GROUP_FIELD])
         rows = [kwargs for _, kwargs in built]
-        shared = {*self._settings, *[STEP_PARAMETER] * self._gets_step}
+        shared = set(self._settings)
+        if self._gets_step:
+            shared.add(STEP_PARAMETER)
         return [], {
             name: value if name in shared else [row[name] for row in rows]
             for name, value in rows[0].items()
         }
 
     def read(self, result: Any, response: Response) -> float:
-        return self._reader.read_members(split_batch(result, len(response.fields[GROUP_FIELD])))
+        values = split_batch(result, len(response.fields[GROUP_FIELD]))
+        return self._reader.read_members(values)
 
 
 class _TrainerBinding:
@@ -310,7 +293,9 @@ class _TrainerBinding:
         sources |= {other for name in sources for other in _DERIVED_FROM.get(name, ())}
         if self._gets_step:
             sources.add(STEP)
-        self.inputs: tuple[str, ...] = (*sorted(sources), *[ALL_COLUMNS] * self._takes_all)
+        self.inputs: tuple[str, ...] = tuple(sorted(sources))
+        if self._takes_all:
+            self.inputs += (ALL_COLUMNS,)
 
     def build_arguments(self, response: Response) -> _Arguments:
         rows = [Inputs(member) for member in self._list_members(response)]
