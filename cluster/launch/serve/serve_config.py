@@ -164,9 +164,8 @@ def _apply_model_flags(
             f"--model has no effect, because no entry of `rewards` in {path} has `model: true`; "
             "add such an entry, or omit --model"
         )
-    elif not check.may_use_gpus(
-        config
-    ):  # One job script may serve configs with and without a model.
+    elif not check.may_use_gpus(config):
+        # One job script may serve configs with and without a model.
         app.args = merged(app.args, {"replica": {"shared_gpus": []}})
 
 

@@ -22,7 +22,8 @@ class BatchSize:
         self._n_successes = 0
 
     def note_success(self, n_samples: int) -> None:
-        self._n_successes += n_samples >= self.limit
+        if n_samples >= self.limit:
+            self._n_successes += 1
         if self._n_successes == GROWTH_BATCHES:
             self._set(2 * self.limit)
 

@@ -191,7 +191,9 @@ class BatchWorker:
             self._neighbours = [job.response for job in jobs]
             logger.warning(
                 "%s failed on %d samples of a batch, which are scored again in halves: %s",
-                *(self._shared.call, len(jobs), error.message),
+                self._shared.call,
+                len(jobs),
+                error.message,
             )
         middle = len(jobs) // 2
         self._retries += [jobs[middle:], jobs[:middle]]
