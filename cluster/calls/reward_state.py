@@ -19,6 +19,7 @@ class RewardState:
         load_error: Why the last deployment kept the earlier code, or "".
         outages: The latest failure of each reward whose samples are being retried.
         bottlenecks: What the samples of each reward have recently waited long for.
+        sleep_level: The sleep level of the functions with `gpus`, or 0 if there are none.
     """
 
     code: dict[str, str] = field(default_factory=dict)
@@ -26,6 +27,7 @@ class RewardState:
     load_error: str = ""
     outages: dict[str, str] = field(default_factory=dict)
     bottlenecks: dict[str, str] = field(default_factory=dict)
+    sleep_level: int = 0
 
     @classmethod
     def from_records(cls, records: Iterable[Mapping[str, Any] | None]) -> RewardState:
@@ -37,6 +39,7 @@ class RewardState:
             state.load_error = state.load_error or record.get("load_error", "")
             state.outages |= record.get("outages", {})
             state.bottlenecks |= record.get("bottlenecks", {})
+            state.sleep_level = max(state.sleep_level, record.get("sleep_level", 0))
         return state
 
     def describe_outages(self) -> list[str]:

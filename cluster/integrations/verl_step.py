@@ -82,7 +82,7 @@ class SharedService:
 
     def sleep(self) -> None:
         for app in self._apps:
-            with suppress(InvalidInput):  # It has no model.
+            with suppress(InvalidInput):  # It has nothing that sleeps.
                 verl_launch.request(app, "sleep")
 
     def wake(self) -> None:

@@ -182,7 +182,7 @@ def _read_progress(client: Client) -> Progress:
 def _describe_obstacle(client: Client, is_long: bool) -> str:
     """Return what keeps the service from scoring, or "" if it names nothing."""
     try:
-        with suppress(InvalidInput):  # A service without a model cannot sleep.
+        with suppress(InvalidInput):  # Only a model or a function with `gpus` can sleep.
             if client.is_sleeping():
                 return "it is asleep until a client calls `wake`, as `reward-cluster wake` does"
         if not client.ready():

@@ -239,6 +239,7 @@ class Rewards(PolledParts):
             self._load_error,
             self._list_outages(),
             bottlenecks=self._components.list_bottlenecks(),
+            sleep_level=self._sleep.level if self._sleep else 0,
         )
         return asdict(state)
 

@@ -16,6 +16,7 @@ from cluster.config.loader import parse_config
 from cluster.errors import ConfigError
 from cluster.serving.app import assemble
 from cluster.serving.rewards.gpus import check_rewards_block
+from cluster.serving.status.status import snapshot
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 APP = "function-gpus"
@@ -56,11 +57,13 @@ def test_ray_reserves_the_gpu_and_a_service_without_a_model_sleeps(gpu_node, htt
         http = HttpClient(f"http://127.0.0.1:{http_port}/{APP}")
         http.sleep()
         assert http.is_sleeping()
+        assert snapshot(APP).queue.asleep == 1
         assert not psutil.pid_exists(*list_pids(tmp_path))
 
         waiting = client.score.remote([("Hi", "abc")])
         http.wake()
         assert rewards_of(get(waiting)) == [score.reward]
+        assert snapshot(APP).queue.asleep == 0
 
 
 def test_a_function_shares_a_trainers_gpu_and_sleeps_with_the_model(gpu_node, configure, tmp_path):
