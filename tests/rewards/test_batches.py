@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import math
 import time
 
 import psutil
@@ -17,11 +18,19 @@ from cluster.data.trainer_values import STEP, add_trainer_values
 from cluster.errors import ConfigError
 from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan
+from cluster.rewards.workers import batch_queue
 from cluster.rewards.workers.batch_size import GROWTH_BATCHES
+from cluster.rewards.workers.batch_worker import POLL_S
 from cluster.serving.config_checks import check_cluster_config
 
 THOROUGH = pytest.mark.thorough
 SLOW = pytest.mark.slow
+
+
+@pytest.fixture
+def sending_ahead(monkeypatch):
+    """Send the next batch at once, so that it is in the process when the running one fails."""
+    monkeypatch.setattr(batch_queue, "QUIET_S", 0)
 
 
 def load(function, **settings):
@@ -140,6 +149,7 @@ async def test_a_function_that_does_not_return_a_list_gives_no_reward():
         pytest.param("hang", "no result within 1 s", True, marks=SLOW),
     ],
 )
+@pytest.mark.usefixtures("sending_ahead")
 async def test_only_the_sample_that_breaks_a_batch_fails(tmp_path, bad, message, is_its_fault):
     components = load_lengths(tmp_path, timeout_s=1 if bad == "hang" else 600)
     assert await values_of(start(components, "warm")) == [4]
@@ -185,6 +195,7 @@ async def test_a_gpu_that_is_full_for_every_sample_is_an_outage(tmp_path):
 
 
 @THOROUGH
+@pytest.mark.usefixtures("sending_ahead")
 async def test_a_killed_process_loses_neither_its_batch_nor_the_one_sent_ahead(tmp_path):
     components = load_lengths(tmp_path, batch=2)
     bulk = await occupy(components, tmp_path, "dddd", "ccc", "bb", "a")
@@ -209,6 +220,21 @@ async def test_a_process_has_its_next_batch_before_it_is_done(tmp_path):
     await release(tmp_path)
 
     assert await values_of(running, following) == [1, 1, n_characters, n_characters]
+
+
+@THOROUGH
+async def test_no_batch_is_sent_ahead_while_better_matches_may_arrive(tmp_path, monkeypatch):
+    monkeypatch.setattr(batch_queue, "QUIET_S", math.inf)
+    components = load_lengths(tmp_path, batch=2)
+    running = await occupy(components, tmp_path, "a", "b")
+
+    early = start(components, "one long text", "c")
+    await asyncio.sleep(10 * POLL_S)
+    late = start(components, "the long text", "d")
+    await release(tmp_path)
+    await asyncio.gather(running, early, late)
+
+    assert list_calls(tmp_path)[1:] == [["one long text", "the long text"], ["c", "d"]]
 
 
 @THOROUGH

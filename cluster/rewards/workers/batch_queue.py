@@ -24,6 +24,8 @@ from cluster.rewards.workers.token_estimate import estimate_tokens
 
 SORTED_BATCHES = 32
 """How many batches' worth of the oldest samples are sorted by length."""
+QUIET_S = 0.25
+"""The time without a new sample after which a burst counts as complete."""
 
 
 @dataclass(eq=False, slots=True)
@@ -62,6 +64,7 @@ class BatchQueue:
     def __init__(self) -> None:
         self._lanes: dict[Hashable, OrderedDict[Job, None]] = defaultdict(OrderedDict)
         self._n_jobs = 0
+        self._put_at = time.monotonic()
         self._lock = Lock()
 
     def __len__(self) -> int:
@@ -72,11 +75,17 @@ class BatchQueue:
         keys = [(head_start_s, _describe_arguments(response)) for response in responses]
         lengths = [estimate_tokens(response.text) for response in responses]
         with self._lock:
-            rank = time.monotonic() - head_start_s
+            self._put_at = time.monotonic()
+            rank = self._put_at - head_start_s
             for i, response in enumerate(responses):
                 job = Job(response, caller, i, rank, lengths[i])
                 self._lanes[keys[i]][job] = None
             self._n_jobs += len(responses)
+
+    def is_filling(self, size: int) -> bool:
+        """Return whether samples are arriving that could make the next batch more uniform."""
+        has_room = self._n_jobs < SORTED_BATCHES * size
+        return has_room and time.monotonic() < self._put_at + QUIET_S
 
     def take(self, size: int) -> list[Job]:
         """Remove and return up to `size` jobs, without waiting for more to arrive."""

@@ -120,12 +120,13 @@ class BatchWorker:
         return self._shared.queue.take(self._size.limit)
 
     def _take_ahead(self) -> list[Job]:
-        """Return the next batch, unless it could still fill up, or serve another process."""
-        shared = self._shared
-        is_plenty = len(shared.queue) >= self._size.limit * shared.n_workers
-        if self._retries or not is_plenty or not self._is_awake:
+        """Return the next batch, unless it could still improve, or serve another process."""
+        queue = self._shared.queue
+        size = self._size.limit
+        is_plenty = len(queue) >= size * self._shared.n_workers
+        if self._retries or not is_plenty or queue.is_filling(size) or not self._is_awake:
             return []
-        return shared.queue.take(self._size.limit)
+        return queue.take(size)
 
     def _fail(self, batches: list[list[Job]], error: Exception) -> None:
         if not isinstance(error, RewardError):
