@@ -26,7 +26,7 @@ POINTS: dict[str, tuple[str, str]] = {
     "batcher": ("cluster.serving.batching.batcher", "Batcher.score_batch"),
     "dispatch": ("cluster.serving.batching.dispatcher", "InFlightBatches.wait_for_response"),
     "replica": ("cluster.serving.replica.replica", "Replica.score"),
-    "engine": ("cluster.serving.replica.replica", "_score"),
+    "engine": ("cluster.serving.replica.replica", "_start_scoring"),
 }
 """Maps each trace point's name to the module and the function whose calls it timestamps."""
 
