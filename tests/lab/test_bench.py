@@ -40,11 +40,12 @@ def check_figures(report):
         assert other["ratio"] == pytest.approx(base["seconds"][0] / other["seconds"][0])
     elif report["bench"] == "family":
         for row in report["workloads"].values():
-            [pair] = row["comparisons"]
-            rates = zip(
-                row["rounds"][pair["subject"]], row["rounds"][pair["baseline"]], strict=True
-            )
-            assert pair["ratio"] == pytest.approx(median(ours / theirs for ours, theirs in rates))
+            assert row["comparisons"]
+            for pair in row["comparisons"]:
+                rates = zip(
+                    row["rounds"][pair["subject"]], row["rounds"][pair["baseline"]], strict=True
+                )
+                assert pair["ratio"] == pytest.approx(median(a / b for a, b in rates))
     elif report["bench"] == "images":
         [ours], [baseline] = report["rounds"].values()
         assert report["ratio"] == pytest.approx(ours / baseline)
