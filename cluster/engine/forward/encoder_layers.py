@@ -204,10 +204,10 @@ class ModernBertLayers:
             hidden_TD = layer.attn.Wo(attended_TD).add_(hidden_TD)
             hidden_TD = layer.mlp(layer.mlp_norm(hidden_TD)).add_(hidden_TD)
             heartbeat.beat()
-        hidden_TD = body.final_norm(hidden_TD)
+        final_TD: Tensor = body.final_norm(hidden_TD)
         if config.classifier_pooling == "cls":
-            return hidden_TD.index_select(0, rows.first_rows)
-        return torch.stack([hidden_TD[span].mean(0) for span in rows.whole.keys])
+            return final_TD.index_select(0, rows.first_rows)
+        return torch.stack([final_TD[span].mean(0) for span in rows.whole.keys])
 
     def apply_head(self, pooled_ND: Tensor) -> Tensor:
         logits_NK: Tensor = self.module.classifier(self.module.head(pooled_ND))

@@ -17,7 +17,7 @@ Shape legend: T tokens, N pooled tokens, D hidden size.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
@@ -116,27 +116,23 @@ class LlamaLayers:
         return self._run_mlp(layer, gate_up)
 
     def _multiply_normed(
-        self, linear: Any, x_TD: Tensor, delta_TD: Tensor | None, norm: Any
+        self, linear: Matmul | lora.LoraLinear, x_TD: Tensor, delta_TD: Tensor | None, norm: Any
     ) -> Tensor:
         """Add `delta_TD` to `x_TD`, and return `linear` of the normalized sum."""
         arguments = x_TD, delta_TD, norm.weight, norm.variance_epsilon
-        out: Tensor
         if self._takes_fp8(linear):
-            out = linear.multiply(*gpu.add_norm_to_fp8(*arguments), x_TD.dtype)
-        else:
-            out = linear(self._ops.add_norm(*arguments))
+            return linear.multiply(*gpu.add_norm_to_fp8(*arguments), x_TD.dtype)
+        out: Tensor = linear(self._ops.add_norm(*arguments))
         return out
 
     def _run_mlp(self, layer: _Layer, gate_up: Tensor) -> Tensor:
-        down: Any = layer.down
-        out_TD: Tensor
+        down = layer.down
         if self._takes_fp8(down):
-            out_TD = down.multiply(*gpu.silu_mul_to_fp8(gate_up), gate_up.dtype)
-        else:
-            out_TD = down(self._ops.silu_mul(gate_up))
+            return down.multiply(*gpu.silu_mul_to_fp8(gate_up), gate_up.dtype)
+        out_TD: Tensor = down(self._ops.silu_mul(gate_up))
         return out_TD
 
-    def _takes_fp8(self, linear: Any) -> bool:
+    def _takes_fp8(self, linear: Matmul | lora.LoraLinear) -> TypeGuard[Fp8Linear]:
         """Return whether the kernel before `linear` should quantize its input."""
         return self._ops is gpu and isinstance(linear, Fp8Linear) and linear.rounding.enabled
 

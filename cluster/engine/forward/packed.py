@@ -1,4 +1,4 @@
-"""The forward pass of a decoder on a packed batch. This file reads in the order of that pass.
+"""The forward pass of a decoder on a packed batch. `compute_pooled` has its steps in order.
 
 The head reads each chat's last token, which is found from the chat's length, whereas Transformers
 searches for the pad id.
