@@ -127,8 +127,9 @@ def _create(
         try:
             created = function(**arguments)
         except Exception as error:
+            failure = "takes no response, and cannot create a reward function"
             raise ConfigError(
-                f"{call} takes no response, and cannot create a reward function: "
+                f"{call} {'cannot be created' if is_class else failure}: "
                 f"{type(error).__name__}: {error}. Set what it needs in the reward's `kwargs`"
             ) from None
         if callable(created):
