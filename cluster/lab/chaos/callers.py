@@ -21,6 +21,8 @@ from cluster.lab.chaos.ledger import CheckedCall, Ledger
 
 CALL_TIMEOUT_S = 300.0
 """Seconds after which a call counts as hung. Loading a model can take minutes on a busy machine."""
+OUTAGE_S = 5.0
+"""The length of the reward function's outage in `simulate_outage`, in seconds."""
 FLOOD_CALLS = 40
 """The number of concurrent calls with which `flood` overloads the queue."""
 PAUSE_BEFORE_FLOOD_S = 2.0
@@ -78,14 +80,15 @@ class ChaosClient:
         )
 
     def simulate_outage(self) -> None:
-        """Score a few items, and make the reward function raise a connection error for one.
+        """Score a few items, and make the reward function raise connection errors for one.
 
-        That item must get an error. The substitute (`if_failed`) is only for failures that the
-        sample itself causes, and must not hide an outage.
+        That item must get its real reward once the outage ends. The substitute (`if_failed`) is
+        only for failures that the sample itself causes, and must not hide an outage.
         """
-        call = self._new_call("function outage", TARGET_APP, 4, must_fail=(1,))
-        options = {"rewards": self._rewards, "fields": [{"outage": i == 1} for i in range(4)]}
-        # With a deadline, the service would retry the item until then.
+        call = self._new_call("function outage", TARGET_APP, 4)
+        end = time.time() + OUTAGE_S
+        fields = [{"outage_until": end if i == 1 else 0.0} for i in range(4)]
+        options = {"rewards": self._rewards, "fields": fields}
         ref = self._services[TARGET_APP].client.score.remote(self._get_chats(call), **options)
         self._check_future(call, ref)
 

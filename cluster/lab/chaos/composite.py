@@ -6,6 +6,7 @@ The expected total is computed here without the service's reward code.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -26,13 +27,14 @@ GROUP_REWARD = "brevity"
 GROUP_SIZE = 4
 
 
-def grade(response: str, outage: bool = False, **_: Any) -> float:
+def grade(response: str, outage_until: float = 0.0, **_: Any) -> float:
     """Return the word count of `response` as its reward, or raise a simulated failure.
 
     Args:
-        outage: A per-sample field that makes the function fail as if its backend were unreachable.
+        outage_until: A per-sample field. Until this Unix time, the function fails as if its backend
+            were unreachable.
     """
-    if outage:
+    if time.time() < outage_until:
         raise ConnectionError("simulated outage")
     if response.startswith(UNGRADABLE):
         raise ScoringFailed("simulated ungradable response")
