@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import groupby
-from operator import itemgetter
 from typing import Any
 
 from rich.table import Table
@@ -174,41 +172,6 @@ def _render_heads(result: Result) -> View:
             "relative to": "{against}",
         },
     )
-
-
-def _render_count(result: Result) -> View:
-    """Yield tables of the FLOPs, memory traffic and kernel launches of a forward pass.
-
-    Each batch shape gets a table. Its rows are the numerics modes, such as `invariant` and `fast`.
-    """
-    peaks = result["peaks"]
-    yield (
-        f"Operation counts for the {result['preset']} preset on an {result['device']}, assuming "
-        f"{peaks['matmul_flops'] / 1e12:,.0f} TFLOP/s for matmuls, "
-        f"{peaks['attention_flops'] / 1e12:,.0f} TFLOP/s for attention, "
-        f"{peaks['bytes_per_s'] / 1e12:.2f} TB/s, and {1e6 * peaks['launch_s']:.0f} us per launch."
-    )
-    yield (
-        "Columns: rows = computed tokens, including padding; host = host-to-device copies and "
-        "synchronizations; TFLOP = matmul work; attention = attention work in TFLOP; GB = memory "
-        "traffic; gather = the GB that are only copied; ms = a roofline lower bound, not a "
-        "measurement; of peak = useful FLOP/s as a share of the matmul peak."
-    )
-    labels: Columns = {"numerics": lambda row: "  as graphs" if row["graphs"] else row["numerics"]}
-    figures: Columns = {
-        "rows": "{rows:,}",
-        "launches": "{launches:,}",
-        "host": lambda row: f"{row['host_copies'] + row['host_syncs']:,}",
-        "TFLOP": lambda row: f"{row['matmul_flops'] / 1e12:,.1f}",
-        "attention": lambda row: f"{row['attention_flops'] / 1e12:,.1f}",
-        "GB": lambda row: f"{sum(row['bytes'].values()) / 1e9:,.0f}",
-        "gather": lambda row: f"{row['bytes']['gather'] / 1e9:,.0f}",
-        "ms": lambda row: f"{1e3 * row['seconds']:,.1f}",
-        "of peak": "{fraction_of_peak:.0%}",
-    }
-    for shape, group in groupby(result["rows"], key=itemgetter("shape")):
-        rows = list(group)
-        yield _build_table(_describe_workload(shape, rows[0]), rows, labels, figures)
 
 
 def _render_cluster(result: Result) -> View:
@@ -394,7 +357,6 @@ VIEWS: dict[str, Callable[[Result], View]] = {
     "images": _render_images,
     "heads": _render_heads,
     "rules": _render_rules,
-    "count": _render_count,
     "cluster": _render_cluster,
     "cluster-fake-gpu": _render_control_plane,
     "cluster-vllm": _render_vllm_service,

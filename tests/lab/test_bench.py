@@ -95,11 +95,10 @@ def bench(tmp_path, monkeypatch):
     ("arguments", "status", "expected"),
     [
         ("engine --device=cpu --rounds=1 --heads", 0, "two layers at each of 8 steps"),
-        ("engine --count=h100", 0, "64 responses to a 32k prompt: 64 sequences"),
         ("training --preset=cpu --prompts=2 --rounds=1", 0, "6 pairs per prompt"),
         ("scale --gpus=2 --seconds=4", 0, "2 │ 1 │ 160 │ 100% │"),
         ("cluster --hops --posts=16", 2, "--fake-gpu, --hops and --posts are mutually exclusive"),
-        ("engine --model=tiny --count=h100", 2, "--model runs a fixed set of workloads"),
+        ("engine --model=tiny --preset=cpu", 2, "--model runs a fixed set of workloads"),
         ("engine --model=tiny --vllm-options=eager", 2, "must be a JSON object"),
         (f"engine --model=tiny --texts={__file__}", 2, "HH-RLHF transcripts"),
         (f"{SHAPE_ARGUMENTS} --shape=qwen3-0.6b --lora=4", 0, "adapter / engine"),

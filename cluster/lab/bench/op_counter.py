@@ -9,21 +9,16 @@ the read counts as a synchronization and returns 0.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
-from torch.nn.functional import scaled_dot_product_attention
-from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from cluster.engine.kernels import gpu
-
-Result = TypeVar("Result")
+META = torch.device("meta")
 Kind = Literal["matmul", "attention", "gather", "elementwise"]
 """The category of a kernel. `gather` is indexing, concatenation and copies, which only move
 bytes."""
@@ -33,7 +28,6 @@ FREE_OPS = _ALLOCATIONS | {"_unsafe_view", "detach", "detach_", "lift_fresh", "a
 """The operators that launch no kernel."""
 _GATHERS = {"embedding", "index_select", "index"}
 _MOVES = _GATHERS | {"cat", "copy_", "clone", "_to_copy", "index_copy_", "index_put_"}
-_TRITON_KINDS: dict[str, Kind] = {"attend": "attention", "store": "gather"}
 _MATMULS = {"mm", "bmm", "addmm", "baddbmm", "_scaled_mm"}
 
 
@@ -55,7 +49,7 @@ class OpCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Counts the operators that run inside its `with` block.
 
     Attributes:
-        launches: The number of launches. A replayed CUDA graph counts as one.
+        launches: The number of launches.
         host_copies: The number of copies from the host to the device.
         host_syncs: The number of times that the host read a value from the device.
     """
@@ -106,68 +100,17 @@ class OpCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
         self.launches = self.host_copies = self.host_syncs = 0
 
 
-class CountingRecorder:
-    """Emulates CUDA graph capture: each replay counts the captured kernels as one launch."""
-
-    is_broken = False
-
-    def __init__(self, counter: OpCounter) -> None:
-        self._counter = counter
-
-    def record(self, run: Callable[[], Result]) -> tuple[Callable[[], None], Result]:
-        first = len(self._counter.kernels)
-        launches = self._counter.launches
-        result = run()
-        recorded = self._counter.kernels[first:]
-        del self._counter.kernels[first:]
-        self._counter.launches = launches
-        return partial(self._counter.launch, recorded), result
-
-
-class FusedKernels(TorchFunctionMode):
-    """A torch function mode that counts each Triton launch and attention call as one kernel.
-
-    On a GPU, each of them is a single fused kernel. Here they are only counted, not run.
-    """
-
-    def __init__(self, counter: OpCounter) -> None:
-        super().__init__()
-        self._counter = counter
-
-    def __torch_function__(
-        self,
-        func: Any,
-        types: Any,
-        args: tuple[Any, ...] = (),
-        kwargs: Mapping[str, Any] | None = None,
-    ) -> Any:
-        if func is gpu.launch:
-            name, _, arguments, _, in_place = args
-            moved = sum(map(_bytes, tensors_in(arguments))) + in_place * _bytes(arguments[0])
-            if name == "store":  # It writes what it reads, at addresses that are in a tensor.
-                moved *= 2
-            kind = _TRITON_KINDS.get(name, "elementwise")
-            return self._counter.launch([Kernel(name, kind, 0.0, moved)])
-        if func is not scaled_dot_product_attention:
-            return func(*args, **(kwargs or {}))
-        query, _, value = args[:3]
-        out = query.new_empty(*query.shape[:-1], value.shape[-1])
-        moved = sum(map(_bytes, (*args[:3], out)))
-        self._counter.launch([Kernel("sdpa", "attention", 0.0, moved)])
-        return out
-
-
 def describe_kernel(name: str, inputs: list[Tensor], outputs: list[Tensor]) -> Kernel:
     """Return the FLOPs and bytes of the operator `name`."""
-    written = sum(map(_bytes, outputs))
-    read = sum(map(_bytes, inputs))
+    written = sum(map(count_bytes, outputs))
+    read = sum(map(count_bytes, inputs))
     if name in _GATHERS:  # Only the selected rows of the table are read.
-        read = written + sum(_bytes(t) for t in inputs if not t.is_floating_point())
+        read = written + sum(count_bytes(t) for t in inputs if not t.is_floating_point())
     elif name == "copy_":
         read -= written
     elif name == "index_copy_":  # Only the selected rows of the destination are written.
         read = read - written
-        written = _bytes(inputs[-1])
+        written = count_bytes(inputs[-1])
     if name in _MATMULS:
         matrices = inputs[:2] if name == "_scaled_mm" else inputs[-2:]
         flops = 2.0 * matrices[0].numel() * matrices[1].shape[-1]
@@ -188,7 +131,7 @@ def tensors_in(values: Any) -> list[Tensor]:
     return [leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor)]
 
 
-def _bytes(tensor: Tensor) -> float:
+def count_bytes(tensor: Tensor) -> float:
     """Return the bytes that `tensor` occupies, counting a broadcast dimension once."""
     strides = zip(tensor.shape, tensor.stride(), strict=True)
     return math.prod(n for n, stride in strides if stride) * tensor.element_size()

@@ -31,15 +31,22 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
 from cluster.engine.batch.packing import Batch
-from cluster.lab.bench import count
-from cluster.lab.bench.count import DEVICES, META, BatchShape
 from cluster.lab.bench.models import Preset, build
-from cluster.lab.bench.op_counter import FREE_OPS, OpCounter, describe_kernel, op_name, tensors_in
+from cluster.lab.bench.op_counter import (
+    FREE_OPS,
+    META,
+    OpCounter,
+    describe_kernel,
+    op_name,
+    tensors_in,
+)
+from cluster.lab.bench.roofline import DEVICES, Peaks, attention_flops, forward_s
 from cluster.rlhf.config import LoraSettings, TrainConfig
 from cluster.rlhf.training.model import prepare
 from cluster.rlhf.training.pairs import Pair
 from cluster.rlhf.training.trainable import TrainableModel
 from cluster.rlhf.training.trainer import Trainer
+from cluster.types import Encoding
 
 PROMPT, RESPONSE = 400, 300
 """The lengths in tokens of each prompt and each response in the simulated training step."""
@@ -88,7 +95,7 @@ def count_training(
 
 
 def _count_step(
-    preset: Preset, config: TrainConfig, responses: int, mesh: DeviceMesh, peaks: count.Peaks
+    preset: Preset, config: TrainConfig, responses: int, mesh: DeviceMesh, peaks: Peaks
 ) -> dict[str, Any]:
     module = build(preset, META, getattr(torch, config.lora.base_dtype if config.lora else "float"))
     model = TrainableModel(module.requires_grad_(True), config.numerics, attention="varlen")
@@ -108,7 +115,7 @@ def _count_step(
         state_bytes = counter.peak = counter.live
         trainer.step(pairs)
     passes = 1 + config.gradient_checkpointing + ATTENTION_BACKWARD
-    attention = passes * sum(count.attention_flops(batch, module.config) for batch in batches)
+    attention = passes * sum(attention_flops(batch, module.config) for batch in batches)
     return {
         "pairs": len(pairs),
         "parameters": sum(p.numel() for p in model.parameters() if p.requires_grad),
@@ -119,14 +126,19 @@ def _count_step(
         "peak_bytes": counter.peak,
         "matmul_flops": sum(kernel.flops for kernel in counter.kernels),
         "attention_flops": attention,
-        "seconds": count.forward_s(counter.kernels, attention, peaks, counter.launches),
+        "seconds": forward_s(counter.kernels, attention, peaks, counter.launches),
     }
 
 
 def _make_pairs(n: int, responses: int, vocab_size: int) -> list[Pair]:
-    sides = BatchShape("", n, PROMPT, responses, RESPONSE).encodings(vocab_size)
-    groups = (sides[i : i + responses] for i in range(0, len(sides), responses))
-    return [Pair(*two) for group in groups for two in combinations(group, 2)][:n]
+    rng = np.random.default_rng(0)
+    pairs: list[Pair] = []
+    while len(pairs) < n:
+        prompt = rng.integers(0, vocab_size, PROMPT, dtype=np.int32)
+        endings = rng.integers(0, vocab_size, (responses, RESPONSE), dtype=np.int32)
+        group = [Encoding(np.concatenate([prompt, ending]), PROMPT) for ending in endings]
+        pairs += [Pair(*two) for two in combinations(group, 2)]
+    return pairs[:n]
 
 
 def replace_meta_tensors(model: torch.nn.Module) -> None:

@@ -18,8 +18,8 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-from cluster.lab.bench.count import META
 from cluster.lab.bench.models import Preset, build
+from cluster.lab.bench.op_counter import META
 from cluster.lab.bench.training_count import (
     MemoryCounter,
     allocate_optimizer_state,
