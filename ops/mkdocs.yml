@@ -63,7 +63,7 @@ nav:
           - Reward an agent: agents.md
           - Images and other media: media.md
       - Operation:
-          - GPUs and vLLM: gpus.md
+          - GPUs: gpus.md
           - Autoscaling: autoscaling.md
           - Deploy: deployment.md
           - Kubernetes: kubernetes.md
@@ -87,6 +87,8 @@ nav:
           - Reward heads: reference/heads.md
           - Checkpoints: reference/checkpoints.md
           - Numerics: reference/numerics.md
+          - vLLM backend: reference/vllm.md
+          - Blame and faults: reference/recoveries.md
           - Supported models: reference/supported-models.md
           - Files: reference/files.md
           - Evaluation: reference/evaluation.md
