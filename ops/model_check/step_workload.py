@@ -16,7 +16,14 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 from transformers.convert_slow_tokenizer import TikTokenConverter
 
 import cluster
-from cluster.config import ClusterConfig, EngineConfig, HttpConfig, ReplicaConfig, SchedulerConfig
+from cluster.config import (
+    ClusterConfig,
+    EngineConfig,
+    FakeGpuConfig,
+    HttpConfig,
+    ReplicaConfig,
+    SchedulerConfig,
+)
 from cluster.launch.serve.local_cluster import free_port, local_service
 from cluster.runtime.serve_switches import HAPROXY, is_on
 from cluster.types import TokenIds
@@ -71,18 +78,19 @@ def save_model(vocabulary: Path, folder: Path) -> Any:
 
 
 @contextmanager
-def simulated_service(folder: Path) -> Iterator[str]:
-    """Serve `save_model`'s folder on 8 simulated GPUs without a result cache. Yield the URL."""
+def simulated_service(folder: Path, n_gpus: int = 8, tokens_per_s: float = 40_000) -> Iterator[str]:
+    """Serve `save_model`'s folder on simulated GPUs without a result cache. Yield the URL."""
+    gpu = FakeGpuConfig(flops=tokens_per_s * FakeGpuConfig().flops_per_token)
     config = ClusterConfig(
         engine=EngineConfig(model=str(folder), device="cpu"),
-        replica=ReplicaConfig(backend="sleep"),
+        replica=ReplicaConfig(backend="sleep", fake_gpu=gpu),
         scheduler=SchedulerConfig(dedupe_s=0),
         http=HttpConfig(
             max_requests=1024,  # Plain posts over that many connections do not retry.
             open_to_network=is_on(HAPROXY, os.environ),  # It hides the callers.
         ),
     )
-    replicas = {"num_replicas": 8, "ray_actor_options": {"num_cpus": 0}}
+    replicas = {"num_replicas": n_gpus, "ray_actor_options": {"num_cpus": 0}}
     port = free_port()
     with local_service(config, replica_options=replicas, http_port=port):
         yield f"http://127.0.0.1:{port}"
