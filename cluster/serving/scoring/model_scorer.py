@@ -20,8 +20,8 @@ from cluster.serving.scoring.call import feed_at_once
 from cluster.serving.scoring.rescoring import RescoreBackoff
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.scoring.waits import MODEL
-from cluster.serving.scoring.window_scorer import EmitResult, WindowScorer
-from cluster.serving.scoring.windows import split_into_windows
+from cluster.serving.scoring.window_scorer import EmitResult, WindowScorer, may_be_rejected
+from cluster.serving.scoring.windows import split_into_windows, take_opening
 from cluster.types import Score
 
 ConversationFeed = AsyncIterator[Mapping[int, Any]]
@@ -90,16 +90,23 @@ class ConversationScorer:
 
         slots = asyncio.Semaphore(MAX_WINDOWS_PER_CALL)
 
-        async def score_window(items: Mapping[int, Any]) -> None:
+        async def score_window(items: Mapping[int, Any], tokenized: asyncio.Event) -> None:
             try:
-                await self._windows.score(items, options, emit_once, stream, tokens)
+                await self._windows.score(items, options, emit_once, stream, tokens, tokenized)
             except RewardError as error:
                 if error in tokens.errors:
                     raise
                 for i in items:
                     emit_once(i, error)
             finally:
+                tokenized.set()
                 slots.release()
+
+        async def start_window(items: Mapping[int, Any]) -> asyncio.Event:
+            await slots.acquire()
+            tokenized = asyncio.Event()
+            group.create_task(score_window(items, tokenized))
+            return tokenized
 
         async with open_task_group() as group:
             async for arrived in _stop_at_deadline(feed, options.deadline):
@@ -107,9 +114,14 @@ class ConversationScorer:
                 for i, item in arrived.items():
                     if isinstance(item, RewardError):
                         emit_once(i, item)
-                for items in split_into_windows({i: arrived[i] for i in arrived if i in missing}):
-                    await slots.acquire()
-                    group.create_task(score_window(items))
+                valid = {i: arrived[i] for i in arrived if i in missing}
+                # A call's first window must not fill a queue that would then reject its second.
+                opening = [] if may_be_rejected(tokens, options) else take_opening(valid)
+                for items in opening:
+                    tokenized = await start_window(items)
+                    await tokenized.wait()  # Other threads would compete with it for the GIL.
+                for items in split_into_windows(valid):
+                    await start_window(items)
         for i in sorted(missing):
             emit_once(
                 i,

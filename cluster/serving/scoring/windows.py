@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from itertools import islice
 from typing import Any, TypeVar
 
 from cluster.data.judge_input import JudgeInput
@@ -20,6 +21,8 @@ WINDOW_CHARS = 2_000_000
 `WINDOW_ITEMS` counts conversations. `WINDOW_CHARS` counts characters, values and token ids."""
 WINDOW_IMAGE_BYTES = 16 * 2**20
 """The limit on a window's distinct images, as data URIs. The responses to a prompt share theirs."""
+OPENING_ITEMS = (128, 256, 512, 1024)
+"""The sizes of a large call's first windows. As powers of two, they keep the usual groups whole."""
 INLINE_ITEMS = 16
 INLINE_CHARS = 4000
 """A window with at most this many items and characters is read and tokenized directly on the event
@@ -58,6 +61,22 @@ def is_small(items: Sequence[Sample | JudgeInput]) -> bool:
     if len(items) > INLINE_ITEMS or any(map(get_images, items)):
         return False
     return sum(map(get_size, items)) <= INLINE_CHARS
+
+
+def take_opening(items: dict[int, T]) -> list[dict[int, T]]:
+    """Remove a few small windows from the start of many `items`, and return them.
+
+    If they are tokenized one after another, the model works while the rest is tokenized.
+    """
+    opening = []
+    for n_items in OPENING_ITEMS:
+        if len(items) < 2 * n_items:
+            break
+        window = next(split_into_windows(dict(islice(items.items(), n_items))))
+        if len(window) < n_items:  # Long samples keep a model busy, and need parallel threads.
+            break
+        opening.append({i: items.pop(i) for i in window})
+    return opening
 
 
 def split_into_windows(
