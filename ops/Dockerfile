@@ -1,5 +1,5 @@
 # The service and its CLI in a container, for KubeRay or for standalone use:
-#   docker build --file ops/Dockerfile --tag reward-cluster:0.13.0 .
+#   docker build --file ops/Dockerfile --tag reward-cluster:0.14.0 .
 # It has the extra `rewards`. For other extras of pyproject.toml, add:
 #   --build-arg EXTRAS=quantized,train
 # To build on the official Ray image, for pods that need its tools, add:

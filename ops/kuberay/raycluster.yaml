@@ -32,7 +32,7 @@ spec:
         securityContext: {runAsNonRoot: true}
         containers:
           - name: ray-head
-            image: reward-cluster:0.13.0
+            image: reward-cluster:0.14.0
             securityContext: *restricted
             env: &env
               - &hub_token
@@ -74,7 +74,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.13.0
+              image: reward-cluster:0.14.0
               securityContext: *restricted
               env: *env
               volumeMounts: *mounts
@@ -98,7 +98,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.13.0
+              image: reward-cluster:0.14.0
               securityContext: *restricted
               env:
                 - *hub_token
@@ -130,7 +130,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.13.0
+              image: reward-cluster:0.14.0
               securityContext: *restricted
               # A trainer's CPU actors can run here too, so the logs do not rotate.
               env: [*hub_token, *hub_cache, *no_stats, *no_report, *drain]

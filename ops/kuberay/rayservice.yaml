@@ -98,7 +98,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-head
-              image: reward-cluster:0.13.0
+              image: reward-cluster:0.14.0
               securityContext: *restricted
               env: &env
                 - name: REWARD_CLUSTER_KEYS
@@ -163,7 +163,7 @@ spec:
             securityContext: {runAsNonRoot: true}
             containers:
               - name: ray-worker
-                image: reward-cluster:0.13.0
+                image: reward-cluster:0.14.0
                 securityContext: *restricted
                 env: *env
                 ports: [*serve]
@@ -191,7 +191,7 @@ spec:
             securityContext: {runAsNonRoot: true}
             containers:
               - name: ray-worker
-                image: reward-cluster:0.13.0
+                image: reward-cluster:0.14.0
                 securityContext: *restricted
                 env: *env
                 ports: [*serve]
