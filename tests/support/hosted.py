@@ -54,6 +54,9 @@ class HostedJudge:
     async def fetch_served(self, deadline):
         return ServedModel(self.engine.info, self.engine.config)
 
+    def waits_for(self, options):
+        return True
+
     async def iter_results(self, encodings, *options):
         self.inputs += [encoding.input_ids.tolist() for encoding in encodings.values()]
         for indexed in zip(encodings, self.engine.score(list(encodings.values())), strict=True):

@@ -52,6 +52,9 @@ class BatcherClient:
     async def fetch_served(self, deadline):
         return ServedModel(INFO, EngineConfig(model="tiny"))
 
+    def waits_for(self, options):
+        return True
+
     async def iter_results(self, encodings, *rest):
         batch = EncodedBatch.from_encodings(list(encodings.values()))
         await asyncio.sleep(0.01)  # lets other windows be in flight

@@ -196,7 +196,7 @@ class BatcherClient:
                 if isinstance(failure, NotBegun):  # That batcher has just stopped.
                     continue
             is_rejection = isinstance(failure, RewardError) and not is_other_release(failure)
-            if is_rejection and not self._waits_for(options):
+            if is_rejection and not self.waits_for(options):
                 return to_reward_error(failure)
             if not await should_retry(failure, n_without_progress, self.app, BATCHER):
                 return to_reward_error(failure)
@@ -226,7 +226,7 @@ class BatcherClient:
             batch,
             priority=options.priority,
             deadline=Deadline.from_monotonic(deadline),
-            wait=self._waits_for(options),
+            wait=self.waits_for(options),
             job=options.job,
             job_name=options.load_name,
             patience_s=patience_s,
@@ -251,7 +251,7 @@ class BatcherClient:
                 for k, item in zip(index, part.to_scores(part_encodings), strict=True):
                     yield keys[k], item
 
-    def _waits_for(self, options: CallOptions) -> bool:
+    def waits_for(self, options: CallOptions) -> bool:
         """Return whether the call waits while the service is full or not ready."""
         return options.wait or self._wait
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 from cluster.calls.options import CallOptions, CallTokens, ScoreResult
@@ -20,7 +21,7 @@ from cluster.serving.scoring.call import feed_at_once
 from cluster.serving.scoring.rescoring import RescoreBackoff
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.scoring.waits import MODEL
-from cluster.serving.scoring.window_scorer import EmitResult, WindowScorer, may_be_rejected
+from cluster.serving.scoring.window_scorer import EmitResult, WindowScorer
 from cluster.serving.scoring.windows import split_into_windows, take_opening
 from cluster.types import Score
 
@@ -31,6 +32,9 @@ samples or the inputs of a hosted judge."""
 
 MAX_WINDOWS_PER_CALL = 8
 """The maximum number of windows (groups of conversations) in flight per call."""
+OPENING_WAIT_S = 0.25
+"""How long an opening window may be tokenized alone, without other threads that compete for the
+GIL. The limit keeps windows that wait for a model from spending their patience in turn."""
 WEIGHTS_CHANGED_MESSAGE = "the model's weights changed during the call; retry the call"
 
 
@@ -43,7 +47,7 @@ class ConversationScorer:
     """
 
     def __init__(self, batcher: BatcherClient, max_tokens: int | None = None) -> None:
-        self._app = batcher.app
+        self._batcher = batcher
         self._max_tokens = max_tokens
         self._windows = WindowScorer(batcher)
 
@@ -85,7 +89,7 @@ class ConversationScorer:
             if i in missing:
                 missing.discard(i)
                 if isinstance(item, DeadlineExceeded):
-                    options.patience.spend((self._app, MODEL))
+                    options.patience.spend((self._batcher.app, MODEL))
                 emit(i, item.at(i) if isinstance(item, RewardError) else item)
 
         slots = asyncio.Semaphore(MAX_WINDOWS_PER_CALL)
@@ -116,10 +120,12 @@ class ConversationScorer:
                         emit_once(i, item)
                 valid = {i: arrived[i] for i in arrived if i in missing}
                 # A call's first window must not fill a queue that would then reject its second.
-                opening = [] if may_be_rejected(tokens, options) else take_opening(valid)
+                opening = take_opening(valid) if self._batcher.waits_for(options) else []
                 for items in opening:
                     tokenized = await start_window(items)
-                    await tokenized.wait()  # Other threads would compete with it for the GIL.
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(OPENING_WAIT_S):
+                            await tokenized.wait()
                 for items in split_into_windows(valid):
                     await start_window(items)
         for i in sorted(missing):

@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from support.gpu_work import BatchShape, count_work
 
 from cluster.engine.weights.fp8 import quantize
 from cluster.lab.bench import models
 from cluster.lab.bench.op_counter import META
-from tests.support.gpu_work import BatchShape, count_work
 
 GROUP = BatchShape(prompts=1, prompt=40, n=4, response=10)
 FULL = BatchShape(prompts=8, prompt=448, n=8, response=200)
