@@ -35,6 +35,12 @@ from cluster.launch.serve.local_cluster import free_port
 pytestmark = pytest.mark.ray
 ROOT = Path(__file__).resolve().parents[2]
 NUMBER = r"-?\d+\.\d+"
+RUN_WITH_OWN_RAY = """
+import runpy, sys
+from cluster.runtime.ray_patches import reserve_agent_ports
+with reserve_agent_ports():  # A raylet otherwise aborts if its agents take over 15 s to start.
+    runpy.run_path(sys.argv.pop(), run_name="__main__")
+"""
 RUN_SCRIPTS = """
 import runpy, sys
 for path in sys.argv[1:]:
@@ -134,7 +140,7 @@ def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, 
     text = python("-c", RUN_SCRIPTS, readme, ROOT / "ops/examples/async_trainer.py", env=env)
     # This one starts a Ray of its own, and finds the service on its machine.
     own_ray = env | LOOPBACK | {"RAY_ADDRESS": "local"}
-    text += python(ROOT / "ops/examples/ppo_trainer.py", env=own_ray)
+    text += python("-c", RUN_WITH_OWN_RAY, ROOT / "ops/examples/ppo_trainer.py", env=own_ray)
     better, worse = map(float, re.findall(f"^{NUMBER}$", text, re.M))
     assert better > worse
     lines = [rf"advantage \+{NUMBER}", rf"\[{NUMBER}, {NUMBER}, {NUMBER}\]", f"stream: .* {NUMBER}"]
