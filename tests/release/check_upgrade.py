@@ -27,6 +27,7 @@ from cluster.serving.http import proxy_errors
 ROOT = Path(__file__).resolve().parents[2]
 OLD = "0.12.0"
 """The last release from which there is no upgrade in place."""
+PREVIOUS = [release for release in COMMITS if release != __version__][-1]
 LATER = "99.0.0"
 KEY = "secret"
 POLICY_REASON = "the initial number of replicas"
@@ -46,8 +47,9 @@ def install(site, version, suffix=""):
     info = site / f"reward_cluster-{version}.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text(f"Name: reward-cluster\nVersion: {version}\n")
-    if version == OLD:
-        archive = subprocess.check_output(["git", "archive", COMMITS[OLD], "cluster"], cwd=ROOT)
+    if version in (OLD, PREVIOUS):
+        command = ["git", "archive", COMMITS[version], "cluster"]
+        archive = subprocess.check_output(command, cwd=ROOT)
         subprocess.run(["tar", "-x", "-C", site], input=archive, check=True)
         return
     package = shutil.copytree(ROOT / "cluster", site / "cluster")
@@ -248,6 +250,34 @@ def test_a_service_of_0_12_is_stopped_upgraded_and_started(service):
 
 def read_serve_status(service):
     return run(["status"], service.env, program=SERVE).stdout
+
+
+@pytest.mark.parametrize("release", [PREVIOUS])
+def test_the_previous_release_is_upgraded_under_its_own_trainer(service, tmp_path):
+    service.start()
+    service.act("publish")
+    words = ["train", service.url, KEY]
+    log = tmp_path / "trainer.log"
+    with started(words, service.trainer_env, log, says="CALL", program=TRAINER) as trainer:
+        wait_for_calls(trainer, 16)
+        until(service.read_recording)
+        old_pids = service.list_pids()
+        history = service.count_samples()
+
+        service.install(__version__)
+        assert f"to replace {PREVIOUS} with the installed {__version__}" in service.deploy()
+        wait_for_calls(trainer, 16)
+        until(lambda: service.list_pids().isdisjoint(old_pids))
+        assert service.list_versions() == [__version__] * 3
+        assert service.get("/v1/model").json()["revision"] == "published"
+        (tmp_path / "stop").touch()
+        assert trainer.wait(TEST_TIMEOUT_S) == 0
+
+    calls = list_calls(trainer.log)
+    rewards = calls[0][1]
+    assert {type(reward) for reward in rewards} == {float}
+    assert [call for call in calls if call[1] != rewards] == []
+    assert history.items() < service.count_samples().items()
 
 
 @pytest.mark.parametrize("release", [__version__])
