@@ -83,7 +83,7 @@ def test_a_packing_fault_falls_back_to_transformers_with_one_warning(
     random_checkpoint, monkeypatch, caplog, numerics, fault
 ):
     pack = packing.pack
-    monkeypatch.setattr(packing, "pack", lambda *args: fault(pack(*args)))
+    monkeypatch.setattr(packing, "pack", lambda *args, **options: fault(pack(*args, **options)))
     info = load_engine(random_checkpoint, numerics=numerics).info
     assert info.forward == "own"
     assert info.numerics == numerics

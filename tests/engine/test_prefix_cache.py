@@ -94,7 +94,8 @@ def test_the_ends_of_the_least_recently_used_prefixes_are_evicted_first(random_c
 
 def test_a_failed_forward_pass_caches_nothing_and_leaks_no_slots(random_checkpoint):
     engine = load_engine(random_checkpoint)
-    with patch.object(engine.model, "apply_head", side_effect=KeyError), pytest.raises(KeyError):
+    failing_head = patch.object(type(engine.forward), "apply_head", side_effect=KeyError)
+    with failing_head, pytest.raises(KeyError):
         engine.score(group(2))
     assert engine.prompt_stats.bytes == 0
     assert engine.prefix_cache.match(group(1)[0].input_ids) == 0

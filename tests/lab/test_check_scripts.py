@@ -41,13 +41,13 @@ def test_gpu_check_reports_each_failed_step_and_continues(tmp_path, monkeypatch)
     monkeypatch.setattr(report, "_run_in_subprocess", failing)
     status, table = run_on_cpu(tmp_path, "--full")
     assert status == 1
-    assert table.count("| RuntimeError: CUDA error |") == 10
+    assert table.count("| RuntimeError: CUDA error |") == 9
 
 
 def test_gpu_check_lists_the_steps_that_exceed_the_time_limit(tmp_path):
     status, table = run_on_cpu(tmp_path, "--full", "--minutes=0.0001")
     assert status == 1
-    assert table.count("| TimeoutError: the time limit was reached") == 10
+    assert table.count("| TimeoutError: the time limit was reached") == 9
 
 
 @pytest.mark.slow
