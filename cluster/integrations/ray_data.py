@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from cluster.data.conversation import append_response
 from cluster.data.files.arrow_rows import build_row_decoder, drop_tool_nulls
 from cluster.data.files.cut_off_marks import with_marks
-from cluster.data.files.formats import INPUT_PREFIX, RowQuery, ask_of
+from cluster.data.files.formats import RowQuery, ask_of
 from cluster.data.files.saved_tools import call_queries
 from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.data.reward_log import get_reward_log
@@ -125,10 +125,6 @@ def _score_queries(
 
 
 def _without_results(table: pa.Table) -> pa.Table:
-    kept = f"{INPUT_PREFIX}reward"
-    if kept not in table.column_names:
-        names = [kept if name == "reward" else name for name in table.column_names]
-        table = table.rename_columns(names)
     return table.select([n for n in table.column_names if n not in ("reward", "reward_error")])
 
 

@@ -11,7 +11,6 @@ from cluster.config import TransformConfig
 from cluster.data.files.columns import Columns
 from cluster.data.files.cut_off_marks import with_marks
 from cluster.data.files.formats import (
-    INPUT_PREFIX,
     REWARD_COLUMNS,
     RowQuery,
     ask_of,
@@ -97,9 +96,9 @@ def score_rows(
     """Yield every row once, in order, with either its rewards or an `error`.
 
     Other fields are unchanged, except that the rewards and errors of an earlier run are replaced.
-    The oldest `reward` is kept as `input_reward`, and so on. If the row has its own `error` column,
-    the new error is named `reward_error`. A failed response among several gets a null reward and an
-    entry in `reward_errors`. If all fail, the row gets an `error`.
+    If the row has its own `error` column, the new error is named `reward_error`. A failed response
+    among several gets a null reward and an entry in `reward_errors`. If all fail, the row gets an
+    `error`.
 
     Args:
         rows: The input rows.
@@ -241,7 +240,7 @@ def _add_rewards(
     if failed and (query.keys != ("rewards",) or len(failed) == len(results)):
         field, error = failed[0]
         return _add_error(row, error, field, query.keys)
-    kept = _drop_earlier_results(_copy_input_rewards(without_report(row.value), query.keys))
+    kept = _drop_earlier_results(without_report(row.value))
     output = query.build_output([r.reward if isinstance(r, Score) else None for r in results])
     if any(isinstance(r, Score) and r.truncated for r in results):
         output[_TRUNCATED_COLUMN] = True
@@ -279,14 +278,9 @@ def _add_error(
 ) -> ScoredRow:
     """Add the error to the row, and remove the rewards of any earlier run."""
     value = {"text": row.text} if isinstance(row, BrokenRow) else row.value
-    kept = _drop_earlier_results(_copy_input_rewards(value, stale), stale)
+    kept = _drop_earlier_results(value, stale)
     report = make_report(row.number, error, field)
     return ScoredRow(row.number, with_report(kept, report), prefix_with_field(field, error))
-
-
-def _copy_input_rewards(row: Mapping[str, Any], replaced: Sequence[str]) -> dict[str, Any]:
-    copies = {INPUT_PREFIX + name: row[name] for name in replaced if name in row}
-    return {**row, **{name: value for name, value in copies.items() if name not in row}}
 
 
 def _drop_earlier_results(

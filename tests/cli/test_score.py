@@ -40,19 +40,11 @@ def test_new_rewards_and_errors_replace_those_of_an_earlier_run(random_checkpoin
     assert yes != no
     half = {"rewards": [None, no], "reward_errors": [error(1, "responses[0]")]}
     cases = [  # the input fields, stale fields from an earlier run, the added fields
-        ({"responses": [LONG, "No"]}, {"rewards": [1, 2]}, half | {"input_rewards": [1, 2]}),
-        (
-            {"responses": [LONG], "input_rewards": [0]},
-            {"rewards": [1]},
-            {"error": error(2, "responses[0]")},
-        ),
+        ({"responses": [LONG, "No"]}, {"rewards": [1, 2]}, half),
+        ({"responses": [LONG]}, {"rewards": [1]}, {"error": error(2, "responses[0]")}),
         ({"response": LONG, "error": {"code": 5}}, {}, {"reward_error": error(3, "response")}),
         ({"messages": NO_TEXT}, {}, {"error": error(4, "messages", "invalid_input")}),
-        (
-            {"response": "Yes", "note": None},
-            {"reward": 9, "error": old},
-            {"reward": yes, "input_reward": 9},
-        ),
+        ({"response": "Yes", "note": None}, {"reward": 9, "error": old}, {"reward": yes}),
         ({"response": "Yes", "error": "mine"}, {"reward_error": old}, {"reward": yes}),
         ({"messages": "\n\nHuman: Hi\n\nAssistant: No"}, {}, {"reward": no}),
         ({"responses": ["Yes", "No", "Yes"]}, {}, {"rewards": [yes, no, yes]}),

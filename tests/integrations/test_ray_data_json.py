@@ -80,9 +80,9 @@ def test_a_column_that_the_model_would_miss_fails_its_row():
 
 
 @pytest.mark.usefixtures("url")
-def test_a_datasets_own_reward_survives_every_scoring():
+def test_scoring_again_gives_the_same_table():
     once = score_table(pa.Table.from_pylist([PAIR | {"reward": 7}]), None, None, None)
     twice = score_table(once, None, None, None)
 
-    assert once["input_reward"].to_pylist() == [7]
+    assert once["reward"].to_pylist() != [7]
     assert twice.equals(once)

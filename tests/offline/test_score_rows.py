@@ -1,4 +1,4 @@
-"""Scoring rows again leaves no earlier reward in a reward column, and loses no dataset's own."""
+"""Scoring rows again never leaves a reward of the earlier run in them."""
 
 import pytest
 from support.http import made_score
@@ -25,25 +25,13 @@ def score_row(row, results=RESULTS, **options):
 
 
 def test_new_rewards_do_not_keep_the_transformed_rewards_of_an_earlier_run():
-    expected = GROUP | {"rewards": [1.0, 5.0], "input_rewards": EARLIER_RESULTS["rewards"]}
-    assert score_row(GROUP | EARLIER_RESULTS) == expected
-
-
-@pytest.mark.parametrize("own", [0.0, None, "good"])
-@pytest.mark.parametrize("first", [made_score(1.0), TooLong("too long")], ids=["scored", "failed"])
-def test_a_datasets_own_reward_survives_every_scoring(own, first):
-    sample = {"prompt": "Hi", "response": "a"}
-
-    once = score_row(sample | {"reward": own}, [first])
-    twice = score_row(once, [made_score(5.0)])
-
-    assert twice == sample | {"input_reward": own, "reward": 5.0}
+    assert score_row(GROUP | EARLIER_RESULTS) == GROUP | {"rewards": [1.0, 5.0]}
 
 
 @pytest.mark.parametrize("extra", [{}, {"context": "It rains."}], ids=["too long", "ambiguous"])
 def test_a_failed_row_does_not_keep_the_rewards_of_an_earlier_run(extra):
     row = score_row(GROUP | extra | EARLIER_RESULTS, [TooLong("too long")] * 2)
-    assert row.keys() == {*GROUP, *extra, "input_rewards", "error"}
+    assert row.keys() == {*GROUP, *extra, "error"}
 
 
 @pytest.mark.parametrize(
