@@ -6,7 +6,6 @@
 from dataclasses import replace
 
 import pytest
-import torch
 from support.emulated_gpu.full_size import (
     QWEN35_9B,
     count_per_layer,
@@ -35,13 +34,9 @@ def test_the_extra_makes_the_engine_select_fla(tmp_path, monkeypatch):
     rewards(engine, [*group(8, 500, 500, seed=1), *group(8, 500, 500, seed=2)])
     print(f"\nlaunches for two groups: {read_counter('launches') - before}")
 
-    torch.cuda.set_sync_debug_mode("warn")
-    try:
-        with pytest.warns(UserWarning, match="called a synchronizing") as waits:
-            rewards(engine, group(8, 500, 500, seed=3))
-    finally:
-        torch.cuda.set_sync_debug_mode("default")
-    assert len(waits) == 1, [f"{wait.filename}:{wait.lineno}" for wait in waits]
+    waits = read_counter("waits")
+    rewards(engine, group(8, 500, 500, seed=3))
+    assert read_counter("waits") - waits == 1
 
 
 @pytest.mark.cards("H100")
