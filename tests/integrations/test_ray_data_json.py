@@ -84,5 +84,5 @@ def test_scoring_again_gives_the_same_table():
     once = score_table(pa.Table.from_pylist([PAIR | {"reward": 7}]), None, None, None)
     twice = score_table(once, None, None, None)
 
-    assert once["reward"].to_pylist() != [7]
+    assert once["reward"].to_pylist() == [score_row(PAIR)["reward"]]
     assert twice.equals(once)

@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
+from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
@@ -205,6 +206,26 @@ def wait_for_calls(trainer, n):
     until(lambda: count() >= target)
 
 
+@contextmanager
+def training(service):
+    """Start the service and a trainer, all of whose calls must get the same rewards."""
+    service.start()
+    service.act("publish")
+    words = ["train", service.url, KEY]
+    log = service.folder / "trainer.log"
+    with started(words, service.trainer_env, log, says="CALL", program=TRAINER) as trainer:
+        wait_for_calls(trainer, 16)
+        until(service.read_recording)
+        yield trainer
+        (service.folder / "stop").touch()
+        assert trainer.wait(TEST_TIMEOUT_S) == 0
+
+    calls = list_calls(trainer.log)
+    rewards = calls[0][1]
+    assert {type(reward) for reward in rewards} == {float}
+    assert [call for call in calls if call[1] != rewards] == []
+
+
 @pytest.mark.parametrize("release", [OLD])
 def test_a_service_of_0_12_is_stopped_upgraded_and_started(service):
     service.start()
@@ -253,14 +274,8 @@ def read_serve_status(service):
 
 
 @pytest.mark.parametrize("release", [PREVIOUS])
-def test_the_previous_release_is_upgraded_under_its_own_trainer(service, tmp_path):
-    service.start()
-    service.act("publish")
-    words = ["train", service.url, KEY]
-    log = tmp_path / "trainer.log"
-    with started(words, service.trainer_env, log, says="CALL", program=TRAINER) as trainer:
-        wait_for_calls(trainer, 16)
-        until(service.read_recording)
+def test_the_previous_release_is_upgraded_under_its_own_trainer(service):
+    with training(service) as trainer:
         old_pids = service.list_pids()
         history = service.count_samples()
 
@@ -270,25 +285,13 @@ def test_the_previous_release_is_upgraded_under_its_own_trainer(service, tmp_pat
         until(lambda: service.list_pids().isdisjoint(old_pids))
         assert service.list_versions() == [__version__] * 3
         assert service.get("/v1/model").json()["revision"] == "published"
-        (tmp_path / "stop").touch()
-        assert trainer.wait(TEST_TIMEOUT_S) == 0
 
-    calls = list_calls(trainer.log)
-    rewards = calls[0][1]
-    assert {type(reward) for reward in rewards} == {float}
-    assert [call for call in calls if call[1] != rewards] == []
     assert history.items() < service.count_samples().items()
 
 
 @pytest.mark.parametrize("release", [__version__])
-def test_deploying_again_runs_a_later_build_and_loses_nothing(service, tmp_path):
-    service.start()
-    service.act("publish")
-    words = ["train", service.url, KEY]
-    log = tmp_path / "trainer.log"
-    with started(words, service.trainer_env, log, says="CALL", program=TRAINER) as trainer:
-        wait_for_calls(trainer, 16)
-        until(service.read_recording)
+def test_deploying_again_runs_a_later_build_and_loses_nothing(service):
+    with training(service) as trainer:
         old_pids = service.list_pids()
 
         service.install(LATER, suffix="2", sites=["head"])
@@ -328,14 +331,9 @@ def test_deploying_again_runs_a_later_build_and_loses_nothing(service, tmp_path)
         wait_for_calls(trainer, 4)
         until(lambda: service.list_pids().isdisjoint(new_pids))
         assert service.get("/v1/model").json()["revision"] == "published"
-        (tmp_path / "stop").touch()
-        assert trainer.wait(TEST_TIMEOUT_S) == 0
 
-    calls = list_calls(trainer.log)
-    rewards = calls[0][1]
-    assert {type(reward) for reward in rewards} == {float}
-    assert [call for call in calls if call[1] != rewards] == []
     samples = service.count_samples()
+    calls = list_calls(trainer.log)
     print("calls:", Counter(route for route, _ in calls), "steps:", Counter(samples.values()))
     assert len({key[:2] for key in history}) == 2
     assert history.items() < samples.items()
