@@ -101,6 +101,7 @@ def test_the_shipped_configs_are_valid():
         ("args.engine.device", "cpu", "remove num_gpus"),
         ("args.engine.tensor_parallel", 2, "num_gpus: 2"),
         ("args.engine", {"tensor_parallel": 2, "cuda_graph_rows": 256}, "cannot be combined with"),
+        ("args.engine", {"attention": "padded"}, "attention is 'padded'; use one of auto"),
         ("args.engine.max_tokens", 5_000_000, "max_tokens_per_request"),
         ("args.engine.adapters", {"a": "/nowhere"}, "no such folder"),
         ("args.engine.model", "another/model", "Remove engine.model"),

@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 from transformers import AttentionInterface
 
+from cluster.config import STORED_ATTENTION
 from cluster.engine.batch.packing import Batch
 from cluster.errors import ConfigError
 
@@ -109,14 +110,12 @@ _MODULES = {
     "tree": "tree",
     "varlen": "varlen",
 }
-_STORED_NAMES = {"cascade": "eager"}
-"""The backend that a name in an earlier release's config stands for."""
 
 
 def resolve_backend(name: str, device: torch.device, dtype: torch.dtype) -> str:
     """Return the backend `name`, or for `auto` the fastest one that needs no self-check."""
     if name != "auto":
-        return _STORED_NAMES.get(name, name)
+        return STORED_ATTENTION.get(name, name)
     if device.type != "cuda":
         return "tiled"
     is_supported = dtype in HALF_DTYPES and torch.cuda.get_device_capability(device)[0] >= 8
@@ -132,14 +131,6 @@ def list_gpu_kernels(name: str, device: torch.device, dtype: torch.dtype) -> tup
 
 def require_inference_backend(name: str, dtype: torch.dtype) -> None:
     """Raise ConfigError unless the setting `name` can serve a model that computes in `dtype`."""
-    if name == "padded":
-        raise ConfigError(
-            "attention 'padded' is only for training, because it cannot read the prefix cache; "
-            "set attention to auto"
-        )
-    if name not in ("auto", *_MODULES, *_STORED_NAMES):
-        names = ", ".join(each for each in _MODULES if each != "padded")
-        raise ConfigError(f"unknown attention backend {name!r}; use one of auto, {names}")
     if name in GPU_KERNELS and dtype is torch.float32:
         raise ConfigError(
             f"attention {name!r} requires a GPU and half precision, but the compute dtype is "
