@@ -108,7 +108,8 @@ def test_a_caller_is_known_until_it_closes_its_socket(bound, called):
 
 def test_a_listener_on_the_port_of_a_caller_that_has_left_is_not_that_caller():
     with listen("127.0.0.1") as listener:
-        client = socket.create_connection(listener.getsockname())
+        # Unless the client binds, other connections may share its port, and keep it in use.
+        client = socket.create_connection(listener.getsockname(), source_address=("127.0.0.1", 0))
         accepted, ends = accept_endpoints(listener)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
