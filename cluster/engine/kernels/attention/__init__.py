@@ -129,8 +129,8 @@ def list_gpu_kernels(name: str, device: torch.device, dtype: torch.dtype) -> tup
     return GPU_KERNELS if resolve_backend(name, device, dtype) in GPU_KERNELS else ()
 
 
-def require_inference_backend(name: str, dtype: torch.dtype) -> None:
-    """Raise ConfigError unless the setting `name` can serve a model that computes in `dtype`."""
+def require_supported_dtype(name: str, dtype: torch.dtype) -> None:
+    """Raise ConfigError if the backend `name` cannot compute in `dtype`."""
     if name in GPU_KERNELS and dtype is torch.float32:
         raise ConfigError(
             f"attention {name!r} requires a GPU and half precision, but the compute dtype is "
