@@ -474,7 +474,7 @@ def pause_routers() -> Iterator[None]:
     def pause() -> None:
         paused.set()
         resumed.wait()
-        # A config update that has arrived meanwhile would start a handle's tasks again.
+        # A config update just before the pause may have started a handle's tasks again.
         asyncio.get_running_loop().call_soon(cancel_tasks)
 
     def cancel_tasks() -> None:
@@ -493,6 +493,22 @@ def pause_routers() -> Iterator[None]:
         resumed.set()
         if paused.is_set():  # Otherwise the caller's next request could be cancelled too.
             cancelled.wait(ROUTER_TIMEOUT_S)
+
+
+@contextmanager
+def drop_router_updates() -> Iterator[None]:
+    """Discard what Serve's controller sends to handles, which also ends their polling.
+
+    A handle that processes an update after a shutdown calls Ray, and so connects again.
+    """
+    # Remove when `ray.shutdown` stops the routers of all handles.
+    with ExitStack() as patches:
+        with optional_patch("end the polling of Serve's handles"):
+            if long_poll := sys.modules.get("ray.serve._private.long_poll"):
+                client = long_poll.LongPollClient
+                discard = patch.object(client, "_schedule_to_event_loop", lambda *_: None)
+                patches.enter_context(discard)
+        yield
 
 
 def disable_auto_init() -> None:

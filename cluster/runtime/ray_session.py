@@ -159,7 +159,7 @@ def use_token_file(path: str) -> None:
 def leave() -> None:
     """Disconnect from Ray, and stop the cluster if this process started it."""
     ray_patches.stop_routers()
-    with ray_patches.pause_routers():
+    with ray_patches.drop_router_updates(), ray_patches.pause_routers():
         ray.shutdown()
 
 
