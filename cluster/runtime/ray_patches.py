@@ -474,13 +474,14 @@ def pause_routers() -> Iterator[None]:
     def pause() -> None:
         paused.set()
         resumed.wait()
-        # A config update just before the pause may have started a handle's tasks again.
-        asyncio.get_running_loop().call_soon(cancel_tasks)
+        cancel_tasks()  # A config update just before the pause starts a handle's tasks again.
+        loop = asyncio.get_running_loop()
+        loop.call_soon(cancel_tasks)  # So can the callbacks that were queued meanwhile.
+        loop.call_soon(cancelled.set)
 
     def cancel_tasks() -> None:
         for task in asyncio.all_tasks():
             task.cancel()
-        cancelled.set()
 
     try:
         with optional_patch("pause Serve's handles"):
@@ -499,7 +500,7 @@ def pause_routers() -> Iterator[None]:
 def drop_router_updates() -> Iterator[None]:
     """Discard what Serve's controller sends to handles, which also ends their polling.
 
-    A handle that processes an update after a shutdown calls Ray, and so connects again.
+    A handle that processes an update after a shutdown calls Ray, which fails or connects again.
     """
     # Remove when `ray.shutdown` stops the routers of all handles.
     with ExitStack() as patches:
