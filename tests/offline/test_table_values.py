@@ -19,19 +19,21 @@ TABLE = pa.table(
 )
 
 
-@pytest.mark.parametrize(
-    "command", [score_file, pytest.param(annotate_file, marks=[pytest.mark.slow, pytest.mark.ray])]
-)
-def test_a_scored_table_has_its_columns_with_their_types(
-    command, tmp_path, smallest_checkpoint, request
-):
-    if command is annotate_file:
-        request.getfixturevalue("ray_cluster")
-    pq.write_table(TABLE, tmp_path / "in.parquet")
-    config = EngineConfig(model=str(smallest_checkpoint), device="cpu")
+def assert_keeps_columns(command, folder, checkpoint):
+    pq.write_table(TABLE, folder / "in.parquet")
+    config = EngineConfig(model=str(checkpoint), device="cpu")
 
-    command(str(tmp_path / "in.parquet"), tmp_path / "out.parquet", config=config)
+    command(str(folder / "in.parquet"), folder / "out.parquet", config=config)
 
-    scored = pq.read_table(tmp_path / "out.parquet")
+    scored = pq.read_table(folder / "out.parquet")
     assert scored.select(TABLE.column_names).equals(TABLE)
     assert scored["reward"].null_count == 0
+
+
+def test_a_scored_table_has_its_columns_with_their_types(tmp_path, smallest_checkpoint):
+    assert_keeps_columns(score_file, tmp_path, smallest_checkpoint)
+
+
+@pytest.mark.ray
+def test_so_has_an_annotated_table(tmp_path, smallest_checkpoint, ray_cluster):
+    assert_keeps_columns(annotate_file, tmp_path, smallest_checkpoint)

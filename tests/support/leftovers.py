@@ -44,6 +44,9 @@ def _remove_leftovers(request):
     """Fixtures of a wider scope are set up before this one, so what they provide is kept."""
     if "ray_cluster" not in request.fixturenames:
         yield
+        # tests/conftest.py stops the shared Ray only after a test that names it before it runs.
+        is_late = "ray_cluster" in request.fixturenames
+        assert not is_late, "make `ray_cluster` an argument of the test, or of one of its fixtures"
         return
     cluster = request.getfixturevalue("ray_cluster")
     before = list_removers(cluster)
