@@ -5,11 +5,13 @@ from unittest.mock import patch
 import pytest
 from support.emulated_gpu.values import computed_values
 
+from cluster.engine.invariance import probing
 from cluster.engine.startup import planning
 from cluster.engine.startup.self_checks import batch_invariance
 
 MAX_PROBED_ROWS = 1024
-"""The CPU computes every matmul, so loading probes 4 sizes instead of 64."""
+FEW_ROWS = 112
+"""The CPU computes every matmul, so these two limit the sizes that a load probes to 15."""
 CROWD_CHATS = 8
 """The torch scan takes a second for each chat here, and a crowd cannot change emulated rounding."""
 
@@ -23,6 +25,7 @@ def pytest_runtestloop():
     with (
         computed_values(),
         patch.object(planning, "largest_forward", largest_forward),
+        patch.object(probing, "GPU_FEW_ROWS", FEW_ROWS),
         patch.object(batch_invariance, "CROWD_CHATS", CROWD_CHATS),
     ):
         return (yield)
