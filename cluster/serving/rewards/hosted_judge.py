@@ -106,9 +106,7 @@ class HostedBackend:
         if not (self._config.criteria or self._config.compare):
             return None
         # No replica sees an input that is rejected here, so none would report a new limit.
-        served = (await self._scorers.get(self._app)).encoder
-        await served.is_current(await served.get(call.deadline), call.deadline)
-        encoder = await served.get(call.deadline)
+        encoder = await self._get_confirmed_encoder(call)
         config, _ = await self._place_labels(encoder, call)
 
         def count_tokens(prompt: Prompt) -> int | RewardError:
@@ -149,6 +147,11 @@ class HostedBackend:
         async with waits.watch([(self._app, MODEL)], call.patience_s):
             return await scorer.encoder.get(call.deadline)
 
+    async def _get_confirmed_encoder(self, call: JudgeCall) -> ChatEncoder:
+        scorer = await self._scorers.get(self._app)
+        async with waits.watch([(self._app, MODEL)], call.patience_s):
+            return await scorer.encoder.get_confirmed(call.deadline)
+
     async def _place_labels(
         self, encoder: ChatEncoder, call: JudgeCall
     ) -> tuple[JudgeConfig, list[str]]:
@@ -157,8 +160,7 @@ class HostedBackend:
                 placed = place_labels(self._config, self._renderer, encoder)
             except ConfigError:
                 # Nothing else would notice that the application now serves another model.
-                scorer = await self._scorers.get(self._app)
-                if await scorer.encoder.is_current(encoder, call.deadline):
+                if await self._get_confirmed_encoder(call) is encoder:
                     raise
                 raise make_judge_changed_error() from None
             self._placed = {encoder.fingerprint: placed}

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
@@ -18,7 +19,7 @@ from dataclasses import dataclass
 from cluster.checkpoint.hub import forget_unverified
 from cluster.config import EngineConfig
 from cluster.encoding.encoder import ChatEncoder
-from cluster.errors import DeadlineExceeded, ModelRefused, RewardError
+from cluster.errors import DeadlineExceeded, ModelRefused
 from cluster.serving.protocol import ServedModel
 
 logger = logging.getLogger(__name__)
@@ -28,8 +29,6 @@ MAX_ENCODERS = 2
 CONFIRMATION_TTL_S = 1.0
 """Once the cached tokenizer is confirmed to match the served model, it is not checked again for
 this many seconds."""
-CONFIRMATION_TIMEOUT_S = 2.0
-"""Seconds that `is_current` waits for the service before it assumes that the encoder matches."""
 
 FetchServed = Callable[[float | None], Awaitable[ServedModel]]
 """Fetches the served model, given a `time.monotonic` deadline."""
@@ -59,7 +58,7 @@ class ServedEncoder:
         self._fetch_served = fetch_served
         self._encoders: OrderedDict[str, _LoadedEncoder] = OrderedDict()
         self._refreshing: asyncio.Task[None] | None = None
-        self._confirmed_at = -CONFIRMATION_TTL_S
+        self._confirmed_at = -math.inf
 
     async def get(self, deadline: float | None) -> ChatEncoder:
         """Return the cached tokenizer, or load one with `refresh`, which may raise."""
@@ -92,21 +91,11 @@ class ServedEncoder:
             ) from None
         return self._current.encoder
 
-    async def is_current(self, encoder: ChatEncoder, deadline: float | None) -> bool:
-        """Return whether `encoder` has the served model's tokenizer and chat template.
-
-        If the service cannot confirm this, for example because of a timeout, the result is True.
-        """
-        if (
-            time.monotonic() < self._confirmed_at + CONFIRMATION_TTL_S
-            and encoder is self._current.encoder
-        ):
-            return True
-        soon = time.monotonic() + CONFIRMATION_TIMEOUT_S
-        try:
-            return await self.refresh(soon if deadline is None else min(soon, deadline)) is encoder
-        except RewardError:
-            return True
+    async def get_confirmed(self, deadline: float | None) -> ChatEncoder:
+        """Return the tokenizer that the service has just confirmed, or raise like `refresh`."""
+        if time.monotonic() < self._confirmed_at + CONFIRMATION_TTL_S:
+            return self._current.encoder
+        return await self.refresh(deadline)
 
     def get_cached(self, policy: str | None) -> ChatEncoder | None:
         """Return the cached tokenizer if it was loaded with this `engine.policy`."""
