@@ -86,8 +86,8 @@ class ServedEncoder:
                 await asyncio.shield(self._start_refresh())
         except TimeoutError:
             raise DeadlineExceeded(
-                "the deadline passed before the tokenizer was loaded; the service may still be "
-                "starting, so retry, or allow a longer deadline"
+                "the deadline passed before the tokenizer was loaded or confirmed; the service may "
+                "be starting or unavailable, so retry, or allow a longer deadline"
             ) from None
         return self._current.encoder
 
