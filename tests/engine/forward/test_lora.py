@@ -119,9 +119,9 @@ def test_so_is_each_kind_of_plain_adapter(tmp_path, base, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", PLAIN)
-def test_in_bfloat16_the_error_is_at_most_twice_that_of_pefts_layers(tmp_path, base, kind):
+def test_in_bfloat16_the_error_is_close_to_that_of_pefts_layers(tmp_path, base, kind):
     adapter = save(tmp_path, base, **PLAIN[kind])
-    many = unrelated(*range(20, 120, 4))
+    many = unrelated(*range(20, 120))
     settings = BFLOAT16 | {"head_dtype": "float32"}
     exact = np.array(rewards(load_engine(adapter, **settings | {"compute": "float32"}), many))
     fused = load_engine(adapter, **settings)
@@ -131,7 +131,8 @@ def test_in_bfloat16_the_error_is_at_most_twice_that_of_pefts_layers(tmp_path, b
     is_unfused = "not batch-invariant" in str(fused.info.fallbacks)  # This depends on the CPU.
     assert fused.info.execution_plan.startswith("fused") or is_unfused
     assert {weight.dtype for weight in fused.model.module.parameters()} == {torch.bfloat16}
-    assert np.abs(together - exact).max() <= 2 * np.abs(rewards(unfused, many) - exact).max()
+    # The largest errors would differ by a factor of two on some CPUs, by chance.
+    assert np.linalg.norm(together - exact) <= 1.5 * np.linalg.norm(rewards(unfused, many) - exact)
     assert together == alone(fused, many)
 
 

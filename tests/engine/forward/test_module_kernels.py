@@ -169,7 +169,7 @@ def test_new_weights_give_the_rewards_of_a_fresh_load_also_after_sleep(tmp_path,
 @pytest.mark.slow
 def test_an_adapter_with_the_kernels_is_invariant_and_accurate_in_bfloat16(gemma, tmp_path):
     adapter = save_adapter(tmp_path, gemma, task_type="SEQ_CLS", target_modules="all-linear")
-    many = unrelated(*range(20, 120, 4))
+    many = unrelated(*range(20, 120))
     settings = BFLOAT16 | {"head_dtype": "float32"}
     exact = np.array(rewards(load_engine(adapter, **settings | {"compute": "float32"}), many))
     without_kernels = rewards(load_engine(adapter, layers="model", **settings), many)
@@ -178,7 +178,7 @@ def test_an_adapter_with_the_kernels_is_invariant_and_accurate_in_bfloat16(gemma
 
     assert engine.info.execution_plan.startswith(BOTH)
     assert together == alone(engine, many)
-    assert np.abs(together - exact).max() <= 2 * np.abs(without_kernels - exact).max()
+    assert np.linalg.norm(together - exact) <= 1.5 * np.linalg.norm(without_kernels - exact)
 
 
 @pytest.mark.thorough
