@@ -41,6 +41,7 @@ fi
 SMALL_MODEL = {
     "args.engine": {"device": "auto", "dtype": "float32", "token_budget": 16384},
     "Replica.user_config": {"model": "tiny"},
+    "app.autoscaling_policy.policy_kwargs.max_cpu_replicas": 2,
 }
 
 
