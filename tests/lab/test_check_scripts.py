@@ -36,6 +36,13 @@ def test_gpu_check_writes_a_row_for_a_configuration(tmp_path):
     assert out.read_text().count("| tiny | reference | yes, within 0 ulp (limit 0) | ") == 1
 
 
+def test_gpu_check_finds_packages_on_the_callers_python_path(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("print('found')")
+    env = os.environ | {"PYTHON": sys.executable, "PYTHONPATH": str(tmp_path)}
+    output = subprocess.check_output(["bash", OPS / "gpu-check", "--help"], env=env, text=True)
+    assert output.startswith("found")
+
+
 def test_gpu_check_reports_each_failed_step_and_continues(tmp_path, monkeypatch):
     failing = Mock(side_effect=RuntimeError("CUDA error\nCompile with"))
     monkeypatch.setattr(report, "_run_in_subprocess", failing)
