@@ -30,7 +30,9 @@ from cluster.engine.weights import lora
 from cluster.engine.weights.fp8 import Fp8Linear, find_fp8_layers
 from cluster.engine.weights.merged_linear import Matmul, NativeLinear, can_merge, is_merged, merge
 
-FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3", "Qwen2VLText", "Qwen2_5_VLText")
+THREE_AXIS_FAMILIES = ("Qwen2VLText", "Qwen2_5_VLText")
+"""Their positions have a time, a height and a width, which are equal for text."""
+FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3", *THREE_AXIS_FAMILIES)
 
 
 class LlamaLayers:
@@ -83,8 +85,7 @@ class LlamaLayers:
         body = self._body
         layers = self._layers[: len(body.layers)]  # A self-check may run only the first layers.
         x_TD = body.embed_tokens(ids_T)
-        cosine, sine = body.rotary_emb(x_TD[None], position_ids=positions_T[None])
-        rotary = cosine[0].contiguous(), sine[0].contiguous()
+        rotary = _compute_rotary(body, x_TD, positions_T)
         delta_TD = None
         for layer in layers:  # Each whole tensor is freed before the next but one is allocated.
             qkv = map_rows(partial(self._project, layer), max_rows, x_TD, delta_TD, *rotary)
@@ -135,6 +136,17 @@ class LlamaLayers:
     def _takes_fp8(self, linear: Matmul | lora.LoraLinear) -> TypeGuard[Fp8Linear]:
         """Return whether the kernel before `linear` should quantize its input."""
         return self._ops is gpu and isinstance(linear, Fp8Linear) and linear.rounding.enabled
+
+
+def _compute_rotary(body: Any, x_TD: Tensor, positions_T: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the cosines and the sines of the rotary embedding, with one row for each token."""
+    positions = positions_T[None]
+    if type(body).__name__.removesuffix("Model") in THREE_AXIS_FAMILIES:
+        positions = positions.expand(3, -1, -1)  # Transformers 5.17 does not broadcast them.
+    cosine, sine = body.rotary_emb(x_TD[None], position_ids=positions)
+    if len(cosine) != 1:
+        raise RuntimeError("this Transformers version keeps the rotary axes apart; upgrade it")
+    return cosine[0].contiguous(), sine[0].contiguous()
 
 
 def _attend(layer: _Layer, qkv: Tensor, attend: AttentionFn) -> Tensor:

@@ -28,7 +28,7 @@ def list_experts(module: Any) -> list[Any]:
     return [
         part
         for part in module.modules()
-        if hasattr(part, "_is_expert_parallel") and hasattr(part, "num_experts")
+        if all(hasattr(part, name) for name in ("num_experts", "has_gate", "is_transposed"))
     ]
 
 

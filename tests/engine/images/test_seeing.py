@@ -105,6 +105,19 @@ def test_ids_and_rewards_are_those_of_transformers(family, numerics, load, find_
     assert len(set(found)) == len(CHATS)
 
 
+def test_the_fused_layers_give_the_rotary_embedding_all_three_axes(load):
+    """Transformers 5.17 does not broadcast them."""
+    engine = load()
+    assert engine.forward.plan.fused_kernels
+    shapes = []
+    rotary = engine.model.module.base_model.language_model.rotary_emb
+    with rotary.register_forward_pre_hook(
+        lambda _, __, named: shapes.append(named["position_ids"].shape[:-1]), with_kwargs=True
+    ):
+        score(engine, [[turn("user", "How many axes?"), SAID]])
+    assert set(shapes) == {(3, 1)}
+
+
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_reward_has_the_same_bits_alone_in_a_batch_and_from_the_cache(family, load):
     engine = load(family, dtype="bfloat16")
