@@ -40,6 +40,16 @@ def test_offloading_stops_when_another_process_takes_the_host_memory(monkeypatch
     assert [each.sum().item() for each in weights] == [MIB, MIB]
 
 
+def test_release_waits_for_the_device_between_freeing_and_emptying_the_cache(monkeypatch):
+    steps = []
+    memory = HostMemory([torch.ones(4)])
+    memory.offload()
+    monkeypatch.setattr(memory, "_synchronize", lambda: steps.append(len(memory._copies)))
+    monkeypatch.setattr(host_memory, "_release_pinned_cache", lambda: steps.append("empty"))
+    memory.release()
+    assert steps == [0, "empty"]
+
+
 def make_weights():
     return [torch.arange(5 * MIB, dtype=torch.int32), torch.ones(MIB), torch.tensor(os.getpid())]
 

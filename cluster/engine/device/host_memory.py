@@ -75,6 +75,8 @@ class HostMemory:
         """Return the host copy's memory to the system. torch would keep pinned memory cached."""
         if self._copies:
             self._copies = []
+            # Freeing a pinned block records an event, and torch keeps the block until that is done.
+            self._synchronize()
             _release_pinned_cache()
 
     def free_device_memory(self) -> None:
