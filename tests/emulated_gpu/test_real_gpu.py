@@ -50,8 +50,12 @@ print(flush=True)
 for line in sys.stdin:
     x = None
     torch.cuda.empty_cache()
-    if line.strip():
-        x = torch.empty(torch.cuda.mem_get_info()[0] - int(line), dtype=torch.uint8, device="cuda")
+    size = torch.cuda.mem_get_info()[0] - int(line) if line.strip() else 0
+    while x is None:
+        try:
+            x = torch.empty(size, dtype=torch.uint8, device="cuda")
+        except torch.OutOfMemoryError:  # The driver does not hand out its last few MiB.
+            size -= 2 * 2**20
     print(flush=True)
 """
 

@@ -106,15 +106,24 @@ async def test_values_that_are_discarded_return_their_pinned_memory(
     def count_pinned_bytes():
         return torch.cuda.host_memory_stats()["allocated_bytes.current"]
 
-    replica = await start(model)
+    def load(config):  # A load pins buffers of its own for uploads, which torch keeps cached.
+        counts.append(count_pinned_bytes())
+        return Engine.load(config)
+
+    counts = []
+    replica = await start(model, load)
+    torch.cuda.synchronize()
+    torch._C._host_emptyCache()
     await set_sleep(replica, 1)
     before = count_pinned_bytes()
     if cause == "level 2":
         await set_sleep(replica, 2)
+        counts.append(count_pinned_bytes())
     else:
         await set_sleep(replica, 0)
         await replica.reconfigure({"model": str(new_file.parent)})
-    assert before - count_pinned_bytes() > 0.8 * new_file.stat().st_size
+    _, after = counts
+    assert before - after > 0.8 * new_file.stat().st_size
 
 
 async def test_values_from_overwritten_files_never_score_on_a_full_host(

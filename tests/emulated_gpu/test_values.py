@@ -29,6 +29,7 @@ from cluster.engine.forward.prefix_cache import count_bytes_per_token
 from cluster.engine.kernels import experts, gpu
 from cluster.engine.kernels.attention import varlen
 from cluster.engine.kernels.bidirectional import Sequences
+from cluster.engine.kernels.recurrence.layers import avoid_fla_in_float32
 from cluster.engine.startup.footprint import estimate_footprint_gib
 from cluster.engine.startup.self_checks import check_fused_layers, check_packing
 from cluster.engine.weights.loaded_model import load_decoder
@@ -51,7 +52,7 @@ def expected(checkpoint, adapter=None):
         model = pytest.importorskip("peft").PeftModel.from_pretrained(
             model, adapter, torch_device="cpu"
         )
-    with torch.no_grad():
+    with torch.no_grad(), avoid_fla_in_float32(model):  # fla cannot run on a CPU.
         logits = [model(torch.tensor(c.input_ids)[None].long()).logits.item() for c in CHATS]
     return pytest.approx(logits, abs=BF16_BOUND)
 
