@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import torch
 from click.testing import CliRunner
@@ -14,6 +16,7 @@ from support.scoring import load_engine
 
 from cluster import EngineConfig
 from cluster.cli import main
+from cluster.engine.parity import QuantizationCost
 from cluster.lab.bench.rl_steps import STEPS
 from cluster.lab.gpu_check import measurements, report, run, speed
 
@@ -64,6 +67,27 @@ def test_gpu_check_detects_rewards_that_depend_on_the_batch(monkeypatch):
     head = engine.forward.apply_head
     monkeypatch.setattr(engine.forward, "apply_head", lambda rows: head(rows) + 1e-3 * len(rows))
     assert not measurements.check_invariance(engine)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("name", "shift", "passes"),
+    [("8B, random", 0.74, True), ("8B, random", 1.41, False), ("a user's", 0.74, False)],
+)
+def test_gpu_check_allows_only_its_deep_random_model_more_fp8_noise(
+    monkeypatch, smallest_checkpoint, name, shift, passes
+):
+    def verify(config, original=measurements.verify):
+        exact = original(config)
+        spread = np.std([row.pipeline for row in exact.rows])
+        rows = [replace(row, engine=row.pipeline + shift * spread) for row in exact.rows]
+        return replace(exact, quantized=QuantizationCost("fp8", tuple(rows)))
+
+    monkeypatch.setattr(measurements, "verify", verify)
+    monkeypatch.setattr(measurements, "TIMING_S", 1e-9)
+    config = EngineConfig(model=str(smallest_checkpoint), device="cpu", numerics="fast")
+    [plan] = measurements.measure(name, config).plans
+    assert plan.passed is passes
 
 
 def test_gpu_check_finds_batch_invariant_sizes_with_and_without_biases():

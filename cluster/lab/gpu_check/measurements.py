@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,7 @@ from cluster.engine.engine import Engine
 from cluster.engine.forward.llama_layers import LlamaLayers
 from cluster.engine.forward.packed import PackedForward
 from cluster.engine.invariance import candidate_sizes, find_invariant_sizes, list_linear_layers
-from cluster.engine.parity import compute_ulp, get_bound_ulp, verify
+from cluster.engine.parity import QUANTIZED_SHARE, compute_ulp, get_bound_ulp, verify
 from cluster.engine.startup.batching_choice import limit_row_sizes
 from cluster.engine.verify.parity_chats import CHATS
 from cluster.errors import RewardError
@@ -39,6 +39,11 @@ TURN_TOKENS = 75
 SYSTEM_TOKENS = 4000
 TIMING_S = 2.0
 """The seconds for which each timing is repeated."""
+RANDOM_8B = "8B, random"
+RANDOM_8B_SHARE = 1.0
+"""Replaces `QUANTIZED_SHARE` for that model, whose 32 random layers amplify rounding. In plain
+Transformers, rounding to FP8 moved the rewards of 20 such models of width 256 by 36% to 81% of
+their standard deviation. Rewards that are unrelated to the right ones differ by 141% or more."""
 N_PROMPTS = {"cuda": 16, "cpu": 2}
 """The number of prompts in the timed workload. Each has 8 responses."""
 LAYER_SHAPES = {
@@ -106,10 +111,10 @@ class LoadResult:
     memory: MemoryUse | None
 
 
-def measure(config: EngineConfig, compares_plans: bool = False) -> LoadResult:
+def measure(name: str, config: EngineConfig, compares_plans: bool = False) -> LoadResult:
     """Verify `config`, check its batch invariance, and time rollouts and a single conversation."""
     configure_cublas(config)  # This must precede the first matmul of the Transformers reference.
-    verdict = _verify(config)
+    verdict = _verify(config, RANDOM_8B_SHARE if name == RANDOM_8B else QUANTIZED_SHARE)
     engine = Engine.load(config)
     device = engine.model.device
     after_load = _read_gpu_gib(device)
@@ -118,8 +123,8 @@ def measure(config: EngineConfig, compares_plans: bool = False) -> LoadResult:
     if device.type == "cuda":
         cache = engine.prompt_stats.max_bytes / GIB
         memory = MemoryUse(*after_load, cache, torch.cuda.max_memory_reserved(device) / GIB)
-    for name, other in build_alternatives(engine) if compares_plans else ():
-        plans.append(_measure_plan(name, other, *_compare_plans(other, engine)))
+    for change, other in build_alternatives(engine) if compares_plans else ():
+        plans.append(_measure_plan(change, other, *_compare_plans(other, engine)))
     return LoadResult(plans, engine.check_s, memory)
 
 
@@ -176,12 +181,15 @@ def _read_gpu_gib(device: torch.device) -> tuple[float, float]:
     return used / GIB, (torch.cuda.memory_reserved(device) - used) / GIB
 
 
-def _verify(config: EngineConfig) -> tuple[str, bool]:
+def _verify(config: EngineConfig, max_share: float) -> tuple[str, bool]:
+    """Run `verify`, with `max_share` as its limit for quantization."""
     report = verify(config)
-    if not report.passed:
+    cost = report.quantized
+    is_affordable = cost is None or cost.share <= max_share
+    if not (is_affordable and replace(report, quantized=None).passed):
         return f"NO: {'; '.join(report.findings)}", False
-    if report.quantized is not None:
-        return f"yes, within {report.quantized.share:.0%} of the rewards' std (RMS)", True
+    if cost is not None:
+        return f"yes, within {cost.share:.0%} of the rewards' std (limit {max_share:.0%})", True
     ulps = report.max_difference / report.ulp
     return f"yes, within {ulps:.2g} ulp (limit {report.bound_ulp:g})", True
 

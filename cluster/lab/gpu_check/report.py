@@ -107,7 +107,7 @@ class Report:
     def _add_engine_rows(self, name: str, config: EngineConfig, compares_plans: bool) -> None:
         settings = filter(None, (config.numerics, config.quantization))
         cells = f"{name} | {', '.join(settings)}"
-        result = self.run_step(cells, measure, config, compares_plans)
+        result = self.run_step(cells, measure, name, config, compares_plans)
         if result is None:
             return
         for plan in result.plans:

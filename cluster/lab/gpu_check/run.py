@@ -20,7 +20,11 @@ from cluster.errors import ConfigError
 from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.models import save
 from cluster.lab.gpu_check import shared_gpu, speed
-from cluster.lab.gpu_check.measurements import check_matmul_sizes, compare_with_transformers
+from cluster.lab.gpu_check.measurements import (
+    RANDOM_8B,
+    check_matmul_sizes,
+    compare_with_transformers,
+)
 from cluster.lab.gpu_check.report import Report
 from cluster.types import Numerics
 
@@ -113,8 +117,8 @@ def _prepare_models(report: Report, options: Options, folder: str) -> dict[str, 
         return {options.model: replace(shipped, **split_revision(options.model))}
     if options.device == "cpu":
         return {"tiny": tiny}
-    report.run_step("8B, random", save, "8b", Path(folder), 0, torch.device(options.device))
-    return {"8B, random": replace(shipped, model=folder), "tiny": tiny}
+    report.run_step(RANDOM_8B, save, "8b", Path(folder), 0, torch.device(options.device))
+    return {RANDOM_8B: replace(shipped, model=folder), "tiny": tiny}
 
 
 def _list_configs(base: EngineConfig, options: Options) -> Iterator[EngineConfig]:
