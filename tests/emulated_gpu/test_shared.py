@@ -75,7 +75,7 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
     peak = get_variable("peak_bytes").value / GIB
     cache = (await replica.prompt_cache()).max_bytes
     print(f"\nlimit {limit}, ready {ready:.2f}, peak {peak:.2f}, cache {cache / GIB:.2f} GiB")
-    assert peak <= limit <= 19.2
+    assert peak <= limit <= 19.5
     assert "lower it by 0.25" in describe_footprint(limit, torch.device("cuda"))
 
 
@@ -157,7 +157,7 @@ def test_eager_attention_finds_memory_for_its_many_small_tensors(tmp_path):
 
 
 def test_adapters_do_not_change_the_footprint(random_checkpoint, tmp_path):
-    engine = load_engine(random_checkpoint, device="cuda", max_memory_gib=2)
+    engine = load_engine(random_checkpoint, device="cuda", max_memory_gib=2.25)
     ready = used_gib()
     adapters = {"kind": str(save_adapter(tmp_path / "kind", random_checkpoint))}
     adapted = engine.with_adapters(replace(engine.config, adapters=adapters))

@@ -21,9 +21,10 @@ from cluster.progress import format_bytes
 
 MIB = 2**20
 GIB = 2**30
-CONTEXT_BYTES = 3 * GIB // 4
+CONTEXT_BYTES = GIB
 NCCL_BYTES = GIB
-"""Allowances for the memory that torch's allocator does not count. `gpu-check` tests the first."""
+"""Allowances for the memory that torch's allocator does not count. `gpu-check` tests the first. On
+an H200, Llama-3-8B needed between 0.75 and 0.8 GiB of it."""
 SMALL_POOL_MIB = 192
 """Memory for tensors of up to 1 MiB, which torch cannot cut from a large block."""
 SPARE_BYTES = 16 * MIB

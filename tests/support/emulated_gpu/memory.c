@@ -4,7 +4,8 @@
 #include <pthread.h>
 #include <sys/mman.h>
 
-enum { PAGE_BYTES = 2 << 20, CONTEXT_BYTES = 512 << 20, MAX_BLOCKS = 65536, MAX_READ_BYTES = 4 << 20 };
+// CONTEXT_BYTES is about what a process with Llama-3-8B held outside torch's allocator on an H200.
+enum { PAGE_BYTES = 2 << 20, CONTEXT_BYTES = 800 << 20, MAX_BLOCKS = 65536, MAX_READ_BYTES = 4 << 20 };
 
 typedef struct {
   char *start;
