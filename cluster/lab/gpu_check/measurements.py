@@ -43,7 +43,7 @@ RANDOM_8B = "8B, random"
 RANDOM_8B_SHARE = 1.0
 """Replaces `QUANTIZED_SHARE` for that model, whose 32 random layers amplify rounding. In plain
 Transformers, rounding to FP8 moved the rewards of 20 such models of width 256 by 36% to 81% of
-their standard deviation. Rewards that are unrelated to the right ones differ by 141% or more."""
+their standard deviation. This finds only gross faults: unrelated rewards differ by about 141%."""
 N_PROMPTS = {"cuda": 16, "cpu": 2}
 """The number of prompts in the timed workload. Each has 8 responses."""
 LAYER_SHAPES = {
@@ -185,8 +185,9 @@ def _verify(config: EngineConfig, max_share: float) -> tuple[str, bool]:
     """Run `verify`, with `max_share` as its limit for quantization."""
     report = verify(config)
     cost = report.quantized
-    is_affordable = cost is None or cost.share <= max_share
-    if not (is_affordable and replace(report, quantized=None).passed):
+    if cost is not None and cost.share <= max_share:
+        report = replace(report, quantized=None)
+    if not report.passed:
         return f"NO: {'; '.join(report.findings)}", False
     if cost is not None:
         return f"yes, within {cost.share:.0%} of the rewards' std (limit {max_share:.0%})", True
