@@ -30,6 +30,7 @@ from transformers import AutoModelForImageTextToText
 from cluster import EngineConfig, OfflineScorer, Score
 from cluster.encoding.encoder import ChatEncoder
 from cluster.engine.forward import tower
+from cluster.engine.forward.llama_layers import LlamaLayers
 from cluster.engine.parity import verify
 from cluster.engine.startup.footprint import estimate_footprint_gib
 from cluster.errors import ConfigError, IncompleteInput, InvalidInput, ModelRefused, TooLong
@@ -116,6 +117,17 @@ def test_the_fused_layers_give_the_rotary_embedding_all_three_axes(load):
     ):
         score(engine, [[turn("user", "How many axes?"), SAID]])
     assert set(shapes) == {(3, 1)}
+
+
+def test_a_rotary_embedding_that_keeps_its_axes_apart_gets_no_fused_layers(load):
+    """Transformers 5.5 merges them in each layer."""
+    module = load().model.module
+    ids = torch.arange(4)
+    hook = module.base_model.language_model.rotary_emb.register_forward_hook(
+        lambda _, __, waves: [wave.expand(3, *wave.shape) for wave in waves]
+    )
+    with hook, pytest.raises(RuntimeError, match="keeps the rotary axes apart"):
+        LlamaLayers(module, "torch").compute_pooled(ids, ids, None, ids)
 
 
 @pytest.mark.parametrize("family", FAMILIES)
