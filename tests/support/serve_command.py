@@ -26,6 +26,7 @@ QUIET = {
     "RAY_agent_register_timeout_ms": "300000",
     "RAY_gcs_server_port_wait_time_s": "300",
     "RAY_raylet_start_wait_time_s": "300",
+    "RAY_worker_register_timeout_seconds": "300",
 }
 """Settings that reduce Ray's periodic reports, which use much of an idle service's CPU time, and
 that let Ray start on a busy machine."""

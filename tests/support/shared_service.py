@@ -81,6 +81,8 @@ def ray_cluster(http_port):
     with patch_local_head(loopback=True), pytest.MonkeyPatch.context() as patch:
         # Its processes import functions of `support`.
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
+        # Otherwise, `ray.init` waits forever if a prestarted worker times out.
+        patch.setenv("RAY_prestart_worker_first_driver", "0")
         with reserve_agent_ports(), mock.patch("ray._private.utils.write_ray_address"):
             cluster = Cluster(initialize_head=True, head_node_args=head, **auth)
     ray.init(address=cluster.address, log_to_driver=False, logging_level=logging.ERROR)
