@@ -91,4 +91,6 @@ def gpu_check(out: Path, vllm: str | None, **options: Any) -> None:
     text, passed = run_checks(Options(vllm=vllm, **options))
     click.echo(text, nl=False)
     out.write_text(text)
+    verdict = "all checks passed" if passed else "a check failed"
+    click.echo(f"\ngpu-check: {verdict}; the report is in {out.resolve()}", err=True)
     sys.exit(0 if passed else 1)

@@ -27,7 +27,10 @@ def run_on_cpu(folder, *options):
     """Run the GPU check on the CPU, and return its exit status and the report that it wrote."""
     out = folder / "new" / "table.md"
     arguments = ["gpu-check", "--device=cpu", f"--out={out}", *options]
-    return CliRunner().invoke(main, arguments).exit_code, out.read_text()
+    result = CliRunner().invoke(main, arguments)
+    verdict = "a check failed" if result.exit_code else "all checks passed"
+    assert result.stderr.endswith(f"gpu-check: {verdict}; the report is in {out}\n")
+    return result.exit_code, out.read_text()
 
 
 @pytest.mark.slow
@@ -35,7 +38,9 @@ def test_gpu_check_writes_a_row_for_a_configuration(tmp_path):
     out = tmp_path / "new" / "table.md"
     options = ["--device=cpu", "--no-tests", "--numerics=reference", f"--out={out}"]
     env = os.environ | {"PYTHON": sys.executable}
-    subprocess.run(["bash", OPS / "gpu-check", *options], env=env, cwd=tmp_path, check=True)
+    command = ["bash", OPS / "gpu-check", *options]
+    output = subprocess.check_output(command, env=env, cwd=tmp_path, stderr=subprocess.STDOUT)
+    assert b"gpu-check: all checks passed" in output
     assert out.read_text().count("| tiny | reference | yes, within 0 ulp (limit 0) | ") == 1
 
 
@@ -118,10 +123,13 @@ def test_gpu_check_times_six_steps_and_one_chat():
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-def test_gpu_check_reports_a_missing_gpu():
+@pytest.mark.parametrize(("has_cuda", "remedy"), [(True, "nvidia-smi"), (False, "one with CUDA")])
+def test_gpu_check_reports_a_missing_gpu(monkeypatch, has_cuda, remedy):
+    monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: has_cuda)
     result = CliRunner().invoke(main, ["gpu-check"])
     assert result.exit_code == 3
     assert result.output.count("no CUDA device found") == 1
+    assert remedy in result.output
 
 
 def test_nodes_check_reports_a_p99_that_does_not_exceed_the_maximum(monkeypatch):

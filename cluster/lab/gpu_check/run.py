@@ -66,9 +66,13 @@ def explain_missing_device(device: str) -> str | None:
     """Return an error message if `device` is a GPU that torch does not find."""
     if device == "cpu" or torch.cuda.is_available():
         return None
+    if torch.backends.cuda.is_built():
+        remedy = "check the driver with nvidia-smi, and CUDA_VISIBLE_DEVICES"
+    else:
+        remedy = "it is a build without CUDA, so install one with CUDA"
     return (
-        f"no CUDA device found by torch {torch.__version__}; pass --device cpu to run the checks "
-        "on the CPU"
+        f"no CUDA device found by torch {torch.__version__}; {remedy}, or pass --device cpu to "
+        "run the checks on the CPU"
     )
 
 
