@@ -14,6 +14,7 @@ from typing import NamedTuple
 from support.public_templates import answer, result, sources, system, user
 from tokenizers import AddedToken
 from transformers import AutoTokenizer
+from transformers.utils import chat_template_utils
 
 from cluster import ChatWithTools
 from cluster.checkpoint import locate
@@ -184,9 +185,14 @@ class Generated(NamedTuple):
     originals: list
 
 
-@cache
 def generate(name, kind):
     """Return a rollout in the template `name`, or None if the template cannot express it."""
+    return _generate(name, kind, chat_template_utils.datetime.now().date())
+
+
+@cache
+def _generate(name, kind, _day):
+    """The day is part of the cache's key, because templates write it and `on_day` changes it."""
     tokenizer = make_tokenizer(name)
     chat = KINDS[kind]
     *before, last = chat.messages
