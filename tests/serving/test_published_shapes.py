@@ -13,6 +13,7 @@ from support.serve_command import find_ray_address, own_environment, python, run
 from support.serving import config_file
 
 from cluster import Encoding
+from cluster.engine.device.cpu_features import has_bfloat16_instructions
 from cluster.launch.serve.local_cluster import free_port
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -31,7 +32,8 @@ QWEN3_5 = {
 }
 GEMMA3 = {
     "hidden_size": 1152,
-    "intermediate_size": 6912,
+    # With emulated bfloat16, the published width takes over a minute of CPU time for each load.
+    "intermediate_size": 6912 if has_bfloat16_instructions() else 512,
     "num_attention_heads": 4,
     "num_key_value_heads": 1,
     "head_dim": 256,
