@@ -29,7 +29,7 @@ def run_on_cpu(folder, *options):
     arguments = ["gpu-check", "--device=cpu", f"--out={out}", *options]
     result = CliRunner().invoke(main, arguments)
     verdict = "a check failed" if result.exit_code else "all checks passed"
-    assert result.stderr.endswith(f"gpu-check: {verdict}; the report is in {out}\n")
+    assert result.output.endswith(f"gpu-check: {verdict}; the report is in {out}\n")
     return result.exit_code, out.read_text()
 
 
@@ -123,7 +123,7 @@ def test_gpu_check_times_six_steps_and_one_chat():
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-@pytest.mark.parametrize(("has_cuda", "remedy"), [(True, "nvidia-smi"), (False, "one with CUDA")])
+@pytest.mark.parametrize(("has_cuda", "remedy"), [(True, "driver"), (False, "one with CUDA")])
 def test_gpu_check_reports_a_missing_gpu(monkeypatch, has_cuda, remedy):
     monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: has_cuda)
     result = CliRunner().invoke(main, ["gpu-check"])

@@ -1,4 +1,4 @@
-"""`serve run` serves the layer shapes of Qwen3.5-0.8B and Gemma 3 1B on two replicas."""
+"""`serve run` serves models with layers like Qwen3.5-0.8B's and Gemma 3 1B's on two replicas."""
 
 import json
 import sys

@@ -67,7 +67,7 @@ def explain_missing_device(device: str) -> str | None:
     if device == "cpu" or torch.cuda.is_available():
         return None
     if torch.backends.cuda.is_built():
-        remedy = "check the driver with nvidia-smi, and CUDA_VISIBLE_DEVICES"
+        remedy = "check the GPU's driver and CUDA_VISIBLE_DEVICES"
     else:
         remedy = "it is a build without CUDA, so install one with CUDA"
     return (
