@@ -66,7 +66,7 @@ def explain_missing_device(device: str) -> str | None:
     """Return an error message if `device` is a GPU that torch does not find."""
     if device == "cpu" or torch.cuda.is_available():
         return None
-    if torch.backends.cuda.is_built():
+    if torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
         remedy = "check the GPU's driver and CUDA_VISIBLE_DEVICES"
     else:
         remedy = "it is a build without CUDA, so install one with CUDA"
